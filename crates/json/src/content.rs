@@ -1,18 +1,23 @@
-//! Converts the content of a received message to JSON.
+//! Converts the content of a message to and from JSON.
 //!
-//! The content has nearly all bytes and fields of a response. Reflection takes several allocations for each attribute, so this
+//! The content has nearly all bytes and fields of a push or a response. Reflection takes several allocations for each attribute, so this
 //! module uses the generated type instead.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::LazyLock;
 
-use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine as _, alphabet};
 use prost_reflect::{DescriptorPool, Value as Field};
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
 use serde_json::{Map, Value, json};
-use trunkline_api::{DESCRIPTORS, Message as _, v1};
+use trunkline_api::status::invalid;
+use trunkline_api::{DESCRIPTORS, Message as _, Status, v1};
+
+use crate::read::from_json;
 
 /// The field that holds the content.
 pub(crate) const CONTENT: &str = "trunkline.v1.ReceivedMessage.message";
@@ -86,6 +91,62 @@ fn as_text(payload: &[u8]) -> Option<&str> {
     let is_text =
         |part: &[u8]| part.iter().copied().fold(u8::MAX, u8::min) >= b' ' || part.iter().all(is_allowed);
     str::from_utf8(payload).ok().filter(|_| payload.chunks(64).all(is_text))
+}
+
+/// Converts the JSON form of a `Message`. As in a received message, it has exactly one of `payload`, which is text,
+/// `payloadBase64` and `nullPayload`.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` with the path of the first field that is unknown or invalid.
+pub fn content_from_json(mut object: Map<String, Value>) -> Result<v1::Message, Status> {
+    let text = take_text(&mut object, "payload")?;
+    let base64 = take_text(&mut object, "payloadBase64")?;
+    let key = take_text(&mut object, "key")?.unwrap_or_default();
+    let attributes = take_attributes(&mut object)?;
+    let rest: v1::Message =
+        if object.is_empty() { v1::Message::default() } else { from_json(Value::Object(object))? };
+    let payload = match (text, base64, rest.null_payload) {
+        (Some(text), None, false) => text.into_bytes(),
+        (None, Some(text), false) => {
+            decode_base64(&text).ok_or_else(|| invalid("payloadBase64", "must be a string in base64"))?
+        }
+        (None, None, true) => Vec::new(),
+        _ => {
+            return Err(invalid(
+                "payload",
+                "or payloadBase64 or nullPayload must be set, but only one of them",
+            ));
+        }
+    };
+    Ok(v1::Message { payload: payload.into(), key, attributes, ..rest })
+}
+
+fn take_text(object: &mut Map<String, Value>, name: &str) -> Result<Option<String>, Status> {
+    match object.remove(name) {
+        None => Ok(None),
+        Some(Value::String(text)) => Ok(Some(text)),
+        Some(_) => Err(invalid(name, "must be a string")),
+    }
+}
+
+fn take_attributes(object: &mut Map<String, Value>) -> Result<BTreeMap<String, String>, Status> {
+    let malformed = || invalid("attributes", "must be an object whose values are strings");
+    let Some(attributes) = object.remove("attributes") else { return Ok(BTreeMap::new()) };
+    let Value::Object(entries) = attributes else { return Err(malformed()) };
+    let convert = |(name, value): (String, Value)| match value {
+        Value::String(text) => Ok((name, text)),
+        _ => Err(malformed()),
+    };
+    entries.into_iter().map(convert).collect()
+}
+
+/// Accepts both alphabets, with or without padding, as protobuf's JSON mapping does.
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
+    const CONFIG: GeneralPurposeConfig =
+        GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
+    static ENGINES: [GeneralPurpose; 2] =
+        [GeneralPurpose::new(&alphabet::STANDARD, CONFIG), GeneralPurpose::new(&alphabet::URL_SAFE, CONFIG)];
+    ENGINES.iter().find_map(|engine| engine.decode(text).ok())
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 //! - A duration in a request can have any of the units `ms`, `s`, `m`, `h` and `d`.
 //! - A request must have exactly the names and types of the OpenAPI document.
 //! - A response also has the fields whose values are the defaults, unless such a value stands for "none" or "unknown".
-//! - A received message is one object, whose payload is text if possible.
+//! - A received message is one object. The payload of a message is text if possible.
 //! - The fields for encoded batches do not exist.
 //!
 //! The REST form of the Google Cloud Pub/Sub API has the unchanged mapping, and shares only the parsing and the errors.
@@ -18,9 +18,10 @@ mod fields;
 mod read;
 mod write;
 
+pub use content::content_from_json;
 pub use error::{describe_error, http_status, standard_http_status};
 pub use fields::{CONTENT_FIELDS, STATUS, fields_of, omits_default, written_fields};
 pub use read::{
     Element, Scalar, decode, from_json, normalize, parse_body, parse_duration, parse_number, shorten,
 };
-pub use write::{encoded_to_json, json_name, report_to_json, to_json, with_fields};
+pub use write::{encoded_to_json, json_name, report_to_json, to_json, with_fields, write_line};

@@ -20,12 +20,6 @@ const JSON_ITEMS_MAX: usize = 4 * REQUEST_ENTRIES_MAX;
 /// # Errors
 /// `INVALID_ARGUMENT` if the body is not a JSON object, or has more than `JSON_ITEMS_MAX` items.
 pub fn parse_body(body: &[u8]) -> Result<Map<String, Value>, Status> {
-    if body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count() > JSON_ITEMS_MAX {
-        return Err(invalid(
-            "body",
-            format!("has more than {JSON_ITEMS_MAX} commas and brackets; split the request"),
-        ));
-    }
     // A body is often the content of a file. Only one that starts with a byte order mark needs a copy.
     let decoded;
     let body = if body.first().is_none_or(u8::is_ascii) {
@@ -34,11 +28,31 @@ pub fn parse_body(body: &[u8]) -> Result<Map<String, Value>, Status> {
         decoded = trunkline_text::to_string(body).map_err(|_| invalid("body", trunkline_text::NOT_TEXT))?;
         decoded.as_bytes()
     };
+    if body.len() > JSON_ITEMS_MAX && count_items(body) > JSON_ITEMS_MAX {
+        return Err(invalid(
+            "body",
+            format!("has more than {JSON_ITEMS_MAX} commas and brackets; split the request"),
+        ));
+    }
     if body.trim_ascii().is_empty() {
         return Ok(Map::new());
     }
     let object: Result<Option<_>, _> = serde_json::from_slice(body);
     object.map(Option::unwrap_or_default).map_err(|error| malformed("body", &error))
+}
+
+/// Counts the commas and opening brackets outside of strings. Those in a payload take no additional memory.
+fn count_items(json: &[u8]) -> usize {
+    let (mut bytes, mut is_in_string, mut count) = (json.iter(), false, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            b',' | b'[' | b'{' if !is_in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 /// Converts `value` to a message, by the rules of <https://protobuf.dev/programming-guides/json/>.
@@ -259,4 +273,17 @@ pub fn normalize(
 /// Shortens a name from a request for an error.
 pub fn shorten(name: &str) -> &str {
     &name[..name.floor_char_boundary(64)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_commas_outside_of_strings_count_as_items() {
+        let items = "0,".repeat(JSON_ITEMS_MAX);
+        assert!(parse_body(format!(r#"{{"a": "\"{items}"}}"#).as_bytes()).is_ok());
+        let error = parse_body(format!(r#"{{"a": "\\", "b": [{items}0]}}"#).as_bytes()).unwrap_err();
+        assert!(error.message().starts_with("body has more than"), "{error}");
+    }
 }

@@ -119,6 +119,56 @@ fn write_value(value: &Field, element: &Element) -> Value {
     }
 }
 
+/// Writes `value` as one line. The text is that of `serde_json`, which is slower for long strings.
+///
+/// # Errors
+/// Those of `output`.
+pub fn write_line<W: Write + ?Sized>(output: &mut W, value: &Value) -> io::Result<()> {
+    write_compact(output, value)?;
+    output.write_all(b"\n")
+}
+
+fn write_compact<W: Write + ?Sized>(output: &mut W, value: &Value) -> io::Result<()> {
+    match value {
+        Value::String(text) => write_string(output, text),
+        Value::Array(items) => {
+            output.write_all(b"[")?;
+            for (index, item) in items.iter().enumerate() {
+                if index > 0 {
+                    output.write_all(b",")?;
+                }
+                write_compact(output, item)?;
+            }
+            output.write_all(b"]")
+        }
+        Value::Object(fields) => {
+            output.write_all(b"{")?;
+            for (index, (name, field)) in fields.iter().enumerate() {
+                if index > 0 {
+                    output.write_all(b",")?;
+                }
+                write_string(output, name)?;
+                output.write_all(b":")?;
+                write_compact(output, field)?;
+            }
+            output.write_all(b"}")
+        }
+        other => Ok(serde_json::to_writer(output, other)?),
+    }
+}
+
+fn write_string<W: Write + ?Sized>(output: &mut W, text: &str) -> io::Result<()> {
+    let is_special = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
+    // A loop without branches is compiled to vector instructions.
+    let needs_escapes = |part: &[u8]| part.iter().fold(false, |found, &byte| found | is_special(byte));
+    if text.as_bytes().chunks(256).any(needs_escapes) {
+        return Ok(serde_json::to_writer(output, text)?);
+    }
+    output.write_all(b"\"")?;
+    output.write_all(text.as_bytes())?;
+    output.write_all(b"\"")
+}
+
 /// Returns the JSON form of a result that has no protobuf message, such as the report of a backup. It follows the same rules:
 /// names are in lower camel case, a `u64` is a string, and `None` is omitted.
 ///
@@ -204,6 +254,18 @@ mod tests {
             "producerId": "/w==", "producerSequence": "7",
         });
         assert_eq!(of(Some(content)), expected);
+    }
+
+    #[test]
+    fn line_has_the_text_of_serde_json() {
+        for character in (0..=0xff_u8).map(char::from) {
+            let text = format!("{}{character}", "a".repeat(300));
+            let value =
+                json!({"a": [text, 1.5, null, [], {}], (character.to_string()): {"b": true, "c": ""}});
+            let mut line = Vec::new();
+            write_line(&mut line, &value).unwrap();
+            assert_eq!(String::from_utf8(line).unwrap(), format!("{value}\n"));
+        }
     }
 
     #[test]

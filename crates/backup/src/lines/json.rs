@@ -1,15 +1,14 @@
 //! The lines of an export: a header, and then one `SavedMessage` each, in the form of [`trunkline_json`].
 
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use trunkline_api::status::invalid;
 use trunkline_api::{Status, v1};
-use trunkline_json::{CONTENT_FIELDS, from_json, json_name, to_json, with_fields};
+use trunkline_json::{
+    CONTENT_FIELDS, content_from_json, from_json, json_name, to_json, with_fields, write_line,
+};
 use trunkline_types::hash64;
 use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
 
@@ -75,21 +74,19 @@ pub(super) fn write_message(
     let timestamp =
         received.message.as_ref().and_then(|message| message.timestamp).map(|time| time.to_string());
     let line = with_fields(to_json(&saved), json!({"kind": "message", "timestamp": timestamp}));
-    serde_json::to_writer(&mut *output, &line)?;
-    output.write_all(b"\n")
+    write_line(output, &line)
 }
 
 /// Returns the partition, the message, and its payload if that is large. Rejects unknown fields, because a misspelled field
 /// would lose data.
 pub(super) fn parse_message(mut line: Value) -> Result<(u32, v1::SavedMessage, Option<Bytes>), Status> {
-    let mut special = take(&mut line, &["kind", "payload", "payload_base64", "timestamp"]);
-    let content = [&CONTENT_FIELDS[..], &["null_payload", "producer_id", "producer_sequence"][..]].concat();
-    let attributes = take_attributes(&mut line);
-    let mut message = v1::Message { attributes, ..from_json(take(&mut line, &content))? };
-    let saved: v1::SavedMessage = from_json(take(
-        &mut line,
-        &["commit_time", "lost", "aborted", "no_timestamp", "for_recipient_only"],
-    ))?;
+    let special = take(&mut line, &["kind", "timestamp"]);
+    let mut content = take(&mut line, &["payload", "payload_base64"]);
+    content.retain(|_, payload| !payload.is_null());
+    content.extend(take(&mut line, &CONTENT_FIELDS));
+    content.extend(take(&mut line, &["null_payload", "producer_id", "producer_sequence"]));
+    let saved = take(&mut line, &["commit_time", "lost", "aborted", "no_timestamp", "for_recipient_only"]);
+    let saved: v1::SavedMessage = from_json(Value::Object(saved))?;
     let mut received: v1::ReceivedMessage = from_json(line)?;
     let (partition, commit_time) =
         (std::mem::take(&mut received.partition), Some(saved.commit_time.unwrap_or_default()));
@@ -100,25 +97,12 @@ pub(super) fn parse_message(mut line: Value) -> Result<(u32, v1::SavedMessage, O
     if received.message.is_some() || received.large.is_some() {
         return Err(invalid("message", "and large are not fields of an export"));
     }
+    let mut message = content_from_json(content)?;
     if let Some(time) = special.get("timestamp") {
         let parsed = time.as_str().and_then(|text| text.parse::<prost_types::Timestamp>().ok());
         message.timestamp =
             Some(parsed.ok_or_else(|| invalid("timestamp", "must be a time such as 2030-01-15T08:00:00Z"))?);
     }
-    message.payload = match (special["payload"].take(), special["payloadBase64"].take(), message.null_payload)
-    {
-        (Value::String(text), Value::Null, false) => text.into(),
-        (Value::Null, Value::String(text), false) => {
-            STANDARD.decode(text).map_err(|_| invalid("payloadBase64", "must be base64"))?.into()
-        }
-        (Value::Null, Value::Null, true) => Bytes::new(),
-        _ => {
-            return Err(invalid(
-                "payload",
-                "or payloadBase64 or nullPayload must be set, but only one of them",
-            ));
-        }
-    };
     let large_payload =
         (message.payload.len() > PAYLOAD_INLINE_BYTES_MAX).then(|| std::mem::take(&mut message.payload));
     (received.message, received.large) = (Some(message), large_payload.as_deref().map(describe_payload));
@@ -126,20 +110,6 @@ pub(super) fn parse_message(mut line: Value) -> Result<(u32, v1::SavedMessage, O
 }
 
 /// Moves the fields with these protobuf names from `line` to a new object.
-fn take(line: &mut Value, names: &[&str]) -> Value {
+fn take(line: &mut Value, names: &[&str]) -> Map<String, Value> {
     names.iter().filter_map(|name| line.as_object_mut()?.remove_entry(&json_name(name))).collect()
-}
-
-/// Removes and returns the attributes, which [`from_json`] would convert far more slowly. Invalid ones stay, so that it reports
-/// the error.
-fn take_attributes(line: &mut Value) -> BTreeMap<String, String> {
-    let Some(Value::Object(entries)) = line.get_mut("attributes") else { return BTreeMap::new() };
-    if !entries.values().all(Value::is_string) {
-        return BTreeMap::new();
-    }
-    let text = |(name, value): (String, Value)| match value {
-        Value::String(text) => Some((name, text)),
-        _ => None,
-    };
-    std::mem::take(entries).into_iter().filter_map(text).collect()
 }
