@@ -105,6 +105,7 @@ async fn serve(
     let body = route.action.has_body().then_some(body);
     match (route.action, body) {
         (Action::Push, Some(body)) => push::serve(request, body, native).await,
+        (Action::PushBatch, Some(body)) => push::serve_batch(request, body, native).await,
         (Action::Download, _) => read::download(request, native).await,
         (Action::Ticket, _) => read::issue_ticket(request, native).await,
         (Action::Events, _) => events::serve(request, native).await,

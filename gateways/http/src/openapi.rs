@@ -5,11 +5,13 @@ use std::sync::LazyLock;
 use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use serde_json::{Map, Value, json};
 use trunkline_json::{CONTENT_FIELDS, Element, STATUS, Scalar, fields_of, omits_default, written_fields};
-use trunkline_types::limits::NAME_BYTES_MAX;
+use trunkline_types::limits::{BATCH_MESSAGES_MAX, NAME_BYTES_MAX};
 use trunkline_wire::reflection::{comment, descriptor, short_name};
 
 use crate::response::{EVENT_STREAM, JSON, RAW};
-use crate::routes::{ATTRIBUTE, Action, HEADER_PARAMETER, PREFIX, Parameter, ROUTES, Route, variables};
+use crate::routes::{
+    ATTRIBUTE, Action, HEADER_PARAMETER, PREFIX, PRODUCER_ID_DESCRIPTION, Parameter, ROUTES, Route, variables,
+};
 
 const INTRODUCTION: &str = "The HTTP API of Trunkline, on the client port of each datacenter. Most descriptions are those of \
     the gRPC API, which writes a field such as `maxMessages` as `max_messages`.";
@@ -17,6 +19,11 @@ const INTRODUCTION: &str = "The HTTP API of Trunkline, on the client port of eac
 const PUSH: &str = "Pushes the body as one message of up to 100,000,000 bytes, whatever its `Content-Type`. A body above 14 MiB \
     needs a `Content-Length`, and must not be compressed. Creates the topic if it is missing, unless `requireTopic` is set.\n\n\
     An error whose metadata has `stored` = `no` has stored nothing. After any other, retry only with `producerId`.\n\n\
+    Needs the push permission, and the manage permission if the topic must be created.";
+const PUSH_BATCH: &str = "Pushes 1 to 1,000 messages, with at most 1 MiB each and 4 MiB in total, in order. Creates the topic if it \
+    is missing, unless `requireTopic` is set.\n\n\
+    Each message has its own result, which can have an `error` although the status is 200. An error whose metadata has `stored` = \
+    `no` has stored nothing. After any other, retry only with `producerId`.\n\n\
     Needs the push permission, and the manage permission if the topic must be created.";
 const POP: &str = "Returns the next messages of a subscription, or no deliveries if none is available within `wait`. A message \
     is delivered again unless its token is acknowledged before the ack deadline, with `ack` or in `ackTokens` of a later pop.\n\n\
@@ -91,6 +98,7 @@ fn operation(route: &Route, errors: &[(&str, &str)], schemas: &mut Schemas) -> V
     let own = comment(&method.parent_file(), method.path());
     let description = match route.action {
         Action::Push => PUSH.to_owned(),
+        Action::PushBatch => PUSH_BATCH.to_owned(),
         Action::Pop => POP.to_owned(),
         Action::Update => format!("{UPDATE}\n\n{own}"),
         Action::Download => DOWNLOAD.to_owned(),
@@ -120,6 +128,7 @@ fn operation(route: &Route, errors: &[(&str, &str)], schemas: &mut Schemas) -> V
     let mut operation = json!({"operationId": route.operation, "description": description, "parameters": parameters, "responses": responses});
     let body = match route.action {
         Action::Push => content(RAW, binary()),
+        Action::PushBatch => content(JSON, schemas.batch()),
         Action::Create | Action::Update => content(JSON, schemas.reference(&route.options())),
         Action::Post | Action::Pop => {
             let input = method.input();
@@ -232,6 +241,7 @@ impl Schemas {
         if message.full_name() != STATUS && !self.0.contains_key(message.name()) {
             let properties = match message.full_name() {
                 "trunkline.v1.ReceivedMessage" => self.received_properties(message),
+                "trunkline.v1.Message" => self.pushed_properties(message),
                 "trunkline.v1.Header" => header_properties(),
                 _ => self.properties(written_fields(message)),
             };
@@ -240,6 +250,25 @@ impl Schemas {
             self.0.insert(message.name().to_owned(), schema);
         }
         reference(message.name())
+    }
+
+    /// Returns the schema of the body that has several messages.
+    fn batch(&mut self) -> Value {
+        let message = self.reference(&descriptor("trunkline.v1.Message"));
+        let messages =
+            json!({"type": "array", "items": message, "minItems": 1, "maxItems": BATCH_MESSAGES_MAX});
+        let mut schema = object(json!({"messages": messages}));
+        schema["required"] = json!(["messages"]);
+        schema
+    }
+
+    fn pushed_properties(&mut self, message: &MessageDescriptor) -> Value {
+        let mut properties = self.properties(fields_of(message).collect());
+        let text = "The payload as text. A message needs exactly one of `payload`, `payloadBase64` and `nullPayload`.";
+        properties["payload"] = json!({"type": "string", "description": text});
+        properties["payloadBase64"] = json!({"type": "string", "contentEncoding": "base64", "description": "The payload as any bytes."});
+        properties["producerId"] = json!({"type": "string", "description": PRODUCER_ID_DESCRIPTION});
+        properties
     }
 
     fn received_properties(&mut self, received: &MessageDescriptor) -> Value {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 use trunkline_api::{Code, Status, status};
-use trunkline_json::{describe_error, http_status};
+use trunkline_json::{describe_error, http_status, write_line};
 use trunkline_rpc::http_api::{HttpResponse, ResponseBody};
 
 pub(crate) const JSON: &str = "application/json";
@@ -24,14 +24,14 @@ pub(crate) fn whole(content_type: &'static str, body: Bytes) -> HttpResponse {
 }
 
 pub(crate) fn json(value: &Value) -> HttpResponse {
-    let mut text = serde_json::to_string(value).expect("the keys are strings");
-    text.push('\n');
+    let mut text = Vec::new();
+    write_line(&mut text, value).expect("a vector accepts every write");
     whole(JSON, to_bytes(text))
 }
 
 /// Frees the spare capacity of `text`, because the budget for responses counts only its length.
-pub(crate) fn to_bytes(text: String) -> Bytes {
-    text.into_bytes().into_boxed_slice().into()
+pub(crate) fn to_bytes(text: impl Into<Vec<u8>>) -> Bytes {
+    text.into().into_boxed_slice().into()
 }
 
 /// Returns the JSON form of `error`. An error can quote the request, so a long one is shortened.

@@ -32,6 +32,8 @@ pub(crate) enum Action {
     Pop,
     /// The body is the payload of a message.
     Push,
+    /// The body has several messages in JSON.
+    PushBatch,
     /// The response is the payload of a message.
     Download,
     /// The response is a stream of server-sent events.
@@ -42,7 +44,7 @@ pub(crate) enum Action {
 
 impl Action {
     pub(crate) fn has_body(self) -> bool {
-        matches!(self, Self::Create | Self::Update | Self::Post | Self::Pop | Self::Push)
+        matches!(self, Self::Create | Self::Update | Self::Post | Self::Pop | Self::Push | Self::PushBatch)
     }
 }
 
@@ -50,13 +52,14 @@ impl Action {
 pub(crate) type Row = (&'static str, &'static str, &'static str, &'static str, Action);
 
 #[rustfmt::skip]
-const ROWS: [Row; 28] = [
+const ROWS: [Row; 29] = [
     ("listTopics", "GET", "topics", topic_service::LIST_TOPICS.path(), Action::Query),
     ("createTopic", "PUT", "topics/{topic}", topic_service::CREATE_TOPIC.path(), Action::Create),
     ("getTopic", "GET", "topics/{topic}", topic_service::GET_TOPIC.path(), Action::Query),
     ("updateTopic", "PATCH", "topics/{topic}", topic_service::UPDATE_TOPIC.path(), Action::Update),
     ("deleteTopic", "DELETE", "topics/{topic}", topic_service::DELETE_TOPIC.path(), Action::Query),
     ("push", "POST", "topics/{topic}/messages", push_service::PUSH.path(), Action::Push),
+    ("pushBatch", "POST", "topics/{topic}", push_service::PUSH.path(), Action::PushBatch),
     ("getReceipt", "GET", "receipts/{receipt}", push_service::GET_RECEIPT.path(), Action::Query),
     ("read", "GET", "topics/{topic}/messages", pop_service::READ.path(), Action::Read),
     ("download", "GET", "topics/{topic}/messages/{messageId}", pop_service::READ.path(), Action::Download),
@@ -90,6 +93,10 @@ pub(crate) const TICKET: &str = "ticket";
 pub(crate) const ATTRIBUTE: &str = "attribute";
 /// The query parameter that has one entry of a message's `headers`. It can be repeated.
 pub(crate) const HEADER_PARAMETER: &str = "header";
+/// The description of a message's `producerId`, which is text here, unlike in gRPC.
+pub(crate) const PRODUCER_ID_DESCRIPTION: &str = "Identifies the producer for deduplication: a name of at most 16 bytes, a UUID, or \
+    32 hexadecimal digits. Of all pushes to a partition with the same `producerId` and `producerSequence`, only one becomes a \
+    message, so such a push is safe to retry in any datacenter.";
 
 pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| ROWS.into_iter().map(Route::new).collect());
 
@@ -241,14 +248,15 @@ fn query_of(action: Action, request: &MessageDescriptor) -> Vec<Parameter> {
             ];
             let mut query = fields("trunkline.v1.Message", &names);
             query.extend(fields("trunkline.v1.PushRequest", &["ack_level", "require_topic"]));
-            let producer = "Identifies the producer for deduplication: a name of at most 16 bytes, a UUID, or 32 hexadecimal \
-                            digits. Of all pushes to a partition with the same `producerId` and `producerSequence`, only one \
-                            becomes a message, so such a push is safe to retry in any datacenter.";
             let attribute = "An attribute of the message, as `NAME=VALUE`. Repeat it for each attribute.";
             let header = "An entry of the message's `headers`: `NAME=VALUE` with the value in base64, or `NAME` for a null \
                           value. Repeat it for each entry, in order.";
-            let own = [("producerId", producer), (ATTRIBUTE, attribute), (HEADER_PARAMETER, header)];
+            let own =
+                [("producerId", PRODUCER_ID_DESCRIPTION), (ATTRIBUTE, attribute), (HEADER_PARAMETER, header)];
             (query, own.map(|(name, description)| (name, Scalar::Text, description)).to_vec())
+        }
+        Action::PushBatch => {
+            (fields("trunkline.v1.PushRequest", &["ack_level", "require_topic"]), Vec::new())
         }
         Action::Key => {
             let own = vec![

@@ -242,6 +242,78 @@ async fn update_changes_only_the_options_in_the_body() {
 }
 
 #[tokio::test]
+async fn batch_is_one_push_with_a_result_for_each_message() {
+    let error = Some(status::to_message(&status::invalid("messages[1].binary_key", "is too long")));
+    let results = vec![
+        v1::PushResult { message_id: 5, ..v1::PushResult::default() },
+        v1::PushResult { error, ..v1::PushResult::default() },
+    ];
+    let script = Arc::new(Script::responding(Ok(encode(v1::PushResponse { results }))));
+    let body = json!({"messages": [
+        {"payload": "ä", "key": "k", "attributes": {"a": "b"}, "producerId": "p", "producerSequence": "7"},
+        {"payloadBase64": "_w", "binaryKey": "/w==", "ttl": "1m", "partition": 2},
+        {"nullPayload": true, "headers": [{"name": "h", "value": null}]},
+    ]});
+    let line = "POST /v1/topics/t?ackLevel=ordered&requireTopic=true";
+    let response = send(&script, line, &[], &body.to_string()).await;
+
+    let request: v1::PushRequest = script.request();
+    assert_eq!(
+        (request.topic.as_str(), request.ack_level(), request.require_topic),
+        ("t", v1::AckLevel::Ordered, true)
+    );
+    let text = v1::Message {
+        payload: "ä".into(),
+        key: "k".to_owned(),
+        attributes: [("a".to_owned(), "b".to_owned())].into(),
+        producer_id: format!("{:\0<16}", "p").into(),
+        producer_sequence: 7,
+        ..v1::Message::default()
+    };
+    let binary = v1::Message {
+        payload: Bytes::from_static(b"\xff"),
+        binary_key: Some(Bytes::from_static(b"\xff")),
+        ttl: Some(prost_types::Duration { seconds: 60, nanos: 0 }),
+        partition: Some(2),
+        ..v1::Message::default()
+    };
+    let headers = vec![v1::Header { name: "h".to_owned(), value: None }];
+    let null = v1::Message { null_payload: true, headers, ..v1::Message::default() };
+    assert_eq!(request.messages, [text, binary, null]);
+
+    assert_eq!(response.status(), 200);
+    let response: Value = serde_json::from_str(&text_of(response)).unwrap();
+    assert_eq!(response["results"][0]["messageId"], "5");
+    assert_eq!(response["results"][1]["error"]["message"], "messages[1].binaryKey is too long");
+}
+
+#[tokio::test]
+async fn invalid_batch_names_the_message_and_the_field_and_makes_no_call() {
+    let script = Arc::new(Script::default());
+    let second = |message: Value| json!({"messages": [{"payload": ""}, message]});
+    for (body, expected) in [
+        (json!({}), "messages must be an array"),
+        (json!({"messages": [], "ackLevel": "local"}), "ackLevel must not be in the body"),
+        (json!({"messages": vec![0; 1_001]}), "messages has 1001 messages, at most 1000"),
+        (second(json!("text")), "messages[1] must be an object"),
+        (second(json!({})), "messages[1].payload or payloadBase64 or nullPayload must be set"),
+        (second(json!({"payload": "", "nullPayload": true})), "messages[1].payload or payloadBase64"),
+        (second(json!({"payload": {"a": 1}})), "messages[1].payload must be a string"),
+        (second(json!({"payloadBase64": "*"})), "messages[1].payloadBase64 must be a string in base64"),
+        (second(json!({"data": ""})), "messages[1].data is not one of the fields"),
+        (second(json!({"payload": "", "attributes": {"a": 1}})), "messages[1].attributes must be an object"),
+        (second(json!({"payload": "", "ttl": 5})), "messages[1].ttl must be a duration"),
+        (second(json!({"payload": "", "producerId": ""})), "messages[1].producerId must be a UUID"),
+    ] {
+        let response = send(&script, "POST /v1/topics/t", &[], &body.to_string()).await;
+        let error = serde_json::from_str::<Value>(&text_of(response)).unwrap()["error"].take();
+        assert!(error["message"].as_str().unwrap().starts_with(expected), "{expected}: {error}");
+        assert_eq!((&error["code"], &error["details"][0]["metadata"]["stored"]), (&json!(400), &json!("no")));
+    }
+    assert!(script.requests.lock().unwrap().is_empty());
+}
+
+#[tokio::test]
 async fn incomplete_upload_sends_no_chunk() {
     let script = Arc::new(Script::default());
     let response =

@@ -48,6 +48,35 @@ def test_record_fields_round_trip(plain, nyc):
     assert plain.call("POST", "messages", b"x", nullPayload="true").json()["error"]["message"].startswith("nullPayload cannot")
 
 
+@pytest.mark.gate
+def test_batch_is_pushed_in_order_and_its_retry_is_deduplicated(web) -> None:
+    contents = [{"payload": "ä,\n", "key": "k", "attributes": {"a": "b"}}, {"payloadBase64": "/w=="}, {"nullPayload": True}]
+    messages = [one | {"producerId": "checkout-1", "producerSequence": number} for number, one in enumerate(contents, 1)]
+    for is_retry in (False, True):
+        results = web.ok("POST", "", {"messages": messages}, ackLevel="ordered")["results"]
+        assert [(one["messageId"], one["duplicate"]) for one in results] == [(number, is_retry) for number in "123"]
+    assert web.push(b"", producerId="checkout-1", producerSequence=3)["duplicate"]
+    read = wait_until(lambda: len(found := web.ok("GET", "messages")["messages"]) == 3 and found)
+    assert all(one.items() <= message.items() for one, message in zip(contents, read))
+
+
+def test_invalid_batch_stores_nothing(plain) -> None:
+    valid = {"payload": "x"}
+    for messages, expected in [
+        ([], "messages must not be empty"),
+        ([valid, {"payload": 1}], "messages[1].payload must be a string"),
+        ([valid, valid | {"producerSequence": 1}], "messages[1].producerId must not be empty"),
+        ([valid, {"payload": "x" * (MIB + 1)}], "messages[1].payload is 1048577 bytes long"),
+        ([{"payload": "," * MIB}] * 5, "messages has 5242880 bytes"),
+    ]:
+        response = plain.call("POST", "", {"messages": messages})
+        assert response.error == (400, "INVALID", {"stored": "no"}) and response.json()["error"]["message"].startswith(expected)
+    assert plain.call("POST", "", {"messages": [valid]}, requireTopic="true").status == 404
+    # At the path for one message, JSON is a payload.
+    assert plain.push({"messages": [valid, valid]})["messageId"] == "1"
+    assert plain.call("GET", "messages/1", wait="20s").body.startswith(b'{"messages"')
+
+
 def test_compressed_batch_is_popped_as_single_messages(plain, nyc):
     assert plain.ok("PUT", "", {"compression": "zstd"})["topic"]["options"]["compression"] == "zstd"
     nyc.subscribe()

@@ -144,6 +144,7 @@ def http_requests(name, token=b"", receipt=""):
         "updateTopic": ("PATCH", topic, long_labels),
         "deleteTopic": ("DELETE", f"/v1/topics/{name}.new"),
         "push": ("POST", f"{topic}/messages", PAYLOAD),
+        "pushBatch": ("POST", topic, {"messages": [{"payloadBase64": base64.b64encode(PAYLOAD).decode()}]}),
         "getReceipt": ("GET", f"/v1/receipts/{receipt or 'none'}"),
         "read": ("GET", f"{topic}/messages?from=1&wait=20s"),
         "download": ("GET", f"/v1/topics/{name}-large/messages/1"),
