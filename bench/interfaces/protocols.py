@@ -3,6 +3,7 @@
 
 import asyncio
 import contextlib
+import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
@@ -121,17 +122,26 @@ async def consume_grpc(load: Load) -> None:
 
 
 async def push_http(load: Load) -> None:
-    """Sends one message per request, because this API has no batches."""
-    payload, query = load.shape.payloads()[0], [("attribute", f"{name}={value}") for name, value in load.shape.headers().items()]
+    """Sends a single message as a raw body, and several as JSON."""
+    payloads, headers = load.shape.payloads(), load.shape.headers()
+    query = [("attribute", f"{name}={value}") for name, value in headers.items()]
+    batch = json.dumps({"messages": [{"payload": payload.decode(), "attributes": headers} for payload in payloads]}).encode()
 
-    async def push(session: Any) -> None:
-        async with session.post(f"/v1/topics/{topic}/messages", params=query, data=payload) as response:
+    async def push_one(session: Any) -> None:
+        async with session.post(f"/v1/topics/{topic}/messages", params=query, data=payloads[0]) as response:
             await response.read()
         load.count += 1
 
+    async def push_batch(session: Any) -> None:
+        async with session.post(f"/v1/topics/{topic}", data=batch) as response:
+            results = (await response.json())["results"]
+        errors = [result["error"] for result in results if "error" in result]
+        assert not errors, errors[0]
+        load.count += len(results)
+
     with load.new_topic() as topic:
         async with _http_session(load, load.shape.calls_in_flight) as session:
-            await _push_in_loops(load, [session], push)
+            await _push_in_loops(load, [session], push_one if len(payloads) == 1 else push_batch)
 
 
 async def consume_http(load: Load) -> None:
