@@ -1,11 +1,11 @@
 //! Implements `AdminService.Status` and `AdminService.GetSlos` by querying all nodes concurrently.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
+use trunkline_api::Status;
 use trunkline_api::admin_v1::{
     GetChangeResponse, GetSlosResponse, NodeReport, NodeStatus, ProbeStatus, StatusResponse, WanLinkStatus,
 };
@@ -30,10 +30,9 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the cluster's problems and the status of every node. Concurrent calls share the work, which grows with the
 /// number of topics and subscriptions.
-pub(crate) async fn status(state: &AdminState, deadline: Instant) -> StatusResponse {
-    let query = Box::pin(async { Ok::<_, Infallible>(query_status(state, deadline).await) });
-    let Ok(status) = state.status_rounds.share((), deadline, query).await;
-    status
+pub(crate) async fn status(state: &AdminState, deadline: Instant) -> Result<StatusResponse, Status> {
+    let query = Box::pin(async { Ok(query_status(state, deadline).await) });
+    state.status_rounds.share((), deadline, query).await
 }
 
 async fn query_status(state: &AdminState, deadline: Instant) -> StatusResponse {

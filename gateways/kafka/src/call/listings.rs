@@ -3,24 +3,23 @@
 //! Listing every topic is expensive, and many clients do it when they start. If their requests ran side by side, they would
 //! all reach their deadlines together, and be repeated.
 //!
-//! A request joins only a *round* that has not started. Its response is therefore as fresh as one of its own, and has every
-//! topic that the client has created. The requests of a round have the same identity, so they have the same permissions.
+//! [`Rounds`] shares the responses. Each is as fresh as one of the request's own, and has every topic that the client has
+//! created. The requests of a round have the same identity, so they have the same permissions.
 
 use std::future::pending;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::{Instant, sleep, timeout_at};
-use trunkline_api::{Status, status};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
+use trunkline_frontend::rounds::Rounds;
 use trunkline_kafka_wire::frame::encode_request;
 use trunkline_kafka_wire::{AnyResponse, ApiKey, Request};
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::{Authentication, Budget};
 use trunkline_types::MutexExt as _;
-use trunkline_types::limits::OVERLOAD_RETRY;
 
 use super::{Call, ClusterView, Outcome};
 
@@ -28,15 +27,16 @@ use super::{Call, ClusterView, Outcome};
 const TURNS_MAX: usize = 2;
 /// A round that takes longer gives up its turn, because it is probably waiting for a quorum or a quota.
 const TURN_TIME_MAX: Duration = Duration::from_secs(2);
-/// The longest wait for a turn. It leaves half of a request's time for the work.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for the response to an equal request. A request waits half as long for a turn of its own.
+const SHARE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The memory for responses that are being written. Beyond it, each connection counts a whole response as its own.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The listings of one gateway.
 #[derive(Debug)]
 pub(crate) struct Listings {
-    rounds: Mutex<Vec<Weak<Round>>>,
+    rounds: Rounds<Key, (Result<Bytes, Status>, Outcome)>,
+    queues: Mutex<Vec<Queue>>,
     memory: Budget,
 }
 
@@ -51,22 +51,18 @@ struct Key {
     request: Vec<u8>,
 }
 
-/// The requests that get one response.
+/// The turns of one API. It lasts while a request uses it.
 #[derive(Debug)]
-struct Round {
-    key: Key,
-    principal: u64,
-    /// All rounds of the API and the principal share it, so that principals take turns.
-    principal_turn: Arc<Semaphore>,
-    /// All rounds of the API share it.
-    turns: Arc<Semaphore>,
-    has_started: AtomicBool,
-    result: OnceCell<(Result<Bytes, Status>, Outcome)>,
+struct Queue {
+    api: ApiKey,
+    /// Each principal has a queue with one turn, which leads to the queue of all principals.
+    principal: Option<u64>,
+    turns: Weak<Semaphore>,
 }
 
 impl Default for Listings {
     fn default() -> Self {
-        Self { rounds: Mutex::default(), memory: Budget::new(RESPONSE_BYTES_MAX) }
+        Self { rounds: Rounds::default(), queues: Mutex::default(), memory: Budget::new(RESPONSE_BYTES_MAX) }
     }
 }
 
@@ -82,15 +78,16 @@ impl Listings {
         request: Q,
         list: impl FnOnce(Q) -> F,
     ) -> Result<AnyResponse, Status> {
-        let start_by = Instant::now() + QUEUE_TIMEOUT;
-        let round = self.join(call, &request);
-        let round = &*round;
-        let lead = async move {
-            let turn = async { (round.principal_turn.acquire().await, round.turns.acquire().await) };
-            let Ok(turn) = timeout_at(start_by, turn).await else {
-                return Err(status::overloaded("too many different listings are waiting", OVERLOAD_RETRY));
-            };
-            round.has_started.store(true, Ordering::SeqCst);
+        let key = Key {
+            api: Q::KEY,
+            client: call.context.caller.authentication.clone(),
+            is_librdkafka: call.is_librdkafka,
+            view: call.view.clone(),
+            request: encode_request(call.version, 0, "", &request).concat(),
+        };
+        let (own, common) = (self.turns(Q::KEY, Some(call.budget_owner())), self.turns(Q::KEY, None));
+        let turn = async move { (own.acquire_owned().await, common.acquire_owned().await) };
+        let lead = move |turn| async move {
             let give_up_turn = async move {
                 sleep(TURN_TIME_MAX).await;
                 drop(turn);
@@ -103,44 +100,25 @@ impl Listings {
             };
             let encoded = response.map(|response| self.encode(call, response));
             let outcome = call.outcome.locked().clone();
-            Ok((encoded, outcome))
+            Ok::<_, Status>((encoded, outcome))
         };
-        let (encoded, outcome) = round.result.get_or_try_init(|| lead).await?.clone();
+        let deadline = Instant::now() + SHARE_TIMEOUT;
+        let (encoded, outcome) = self.rounds.share_in_turn(key, deadline, turn, lead).await?;
         *call.outcome.locked() = outcome;
         encoded.map(AnyResponse::Encoded)
     }
 
-    /// Returns the round that waits with an equal request, or else a new one.
-    fn join<Q: Request>(&self, call: &Call, request: &Q) -> Arc<Round> {
-        let key = Key {
-            api: Q::KEY,
-            client: call.context.caller.authentication.clone(),
-            is_librdkafka: call.is_librdkafka,
-            view: call.view.clone(),
-            request: encode_request(call.version, 0, "", request).concat(),
-        };
-        let (principal, mut principal_turn, mut turns) = (call.budget_owner(), None, None);
-        let mut rounds = self.rounds.locked();
-        rounds.retain(|round| round.strong_count() > 0);
-        for round in rounds.iter().filter_map(Weak::upgrade).filter(|round| round.key.api == Q::KEY) {
-            if !round.has_started.load(Ordering::SeqCst) && round.key == key {
-                return round;
-            }
-            if round.principal == principal {
-                principal_turn = Some(round.principal_turn.clone());
-            }
-            turns = Some(round.turns.clone());
+    /// Returns the turns of a [`Queue`], which it creates if necessary.
+    fn turns(&self, api: ApiKey, principal: Option<u64>) -> Arc<Semaphore> {
+        let mut queues = self.queues.locked();
+        queues.retain(|queue| queue.turns.strong_count() > 0);
+        let found = queues.iter().find(|queue| (queue.api, queue.principal) == (api, principal));
+        if let Some(turns) = found.and_then(|queue| queue.turns.upgrade()) {
+            return turns;
         }
-        let round = Arc::new(Round {
-            key,
-            principal,
-            principal_turn: principal_turn.unwrap_or_else(|| Arc::new(Semaphore::new(1))),
-            turns: turns.unwrap_or_else(|| Arc::new(Semaphore::new(TURNS_MAX))),
-            has_started: AtomicBool::new(false),
-            result: OnceCell::new(),
-        });
-        rounds.push(Arc::downgrade(&round));
-        round
+        let turns = Arc::new(Semaphore::new(if principal.is_some() { 1 } else { TURNS_MAX }));
+        queues.push(Queue { api, principal, turns: Arc::downgrade(&turns) });
+        turns
     }
 
     /// Encodes `response`, and counts it once for all its connections if there is room.
@@ -156,7 +134,7 @@ impl Listings {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicI32;
+    use std::sync::atomic::{AtomicI32, Ordering};
 
     use futures::future::join_all;
     use trunkline_kafka_wire::messages::{MetadataRequest, MetadataResponse};
@@ -205,7 +183,7 @@ mod tests {
         let lister = Lister::default();
         let clients = [("alice", 1), ("alice", 1), ("alice", 2), ("bob", 1), ("alice", 1)];
         let numbers = join_all(clients.map(|(principal, version)| lister.list(principal, version, 1))).await;
-        assert_eq!(numbers, [1, 3, 4, 2, 3].map(Some));
+        assert_eq!(numbers, [1, 4, 3, 2, 4].map(Some));
     }
 
     #[tokio::test(start_paused = true)]
