@@ -123,9 +123,11 @@ impl Consumer {
     async fn next_event(&mut self) -> Option<Result<Event, Status>> {
         let mut has_waited = false;
         loop {
-            // Taking a message can also release others, and make room for more.
             let polled = self.try_next(has_waited);
-            self.shared.worker.notify_one();
+            // Taking a message can release others, and waiting can widen the window. Otherwise the task has nothing to send.
+            if polled.is_pending() || self.shared.state().outstanding.outcomes.has_unsent() {
+                self.shared.worker.notify_one();
+            }
             if let Poll::Ready(event) = polled {
                 return event;
             }

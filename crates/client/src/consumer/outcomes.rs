@@ -50,6 +50,11 @@ impl Outcomes {
         self.acks.is_empty() && self.nacks.is_empty() && self.releases.is_empty()
     }
 
+    /// Returns whether an ack, a nack or a release waits to be sent.
+    pub(super) fn has_unsent(&self) -> bool {
+        !(self.unsent_acks.is_empty() && self.nacks.is_empty() && self.releases.is_empty())
+    }
+
     pub(super) fn ack(&mut self, token: Bytes, ack: PendingAck) {
         self.ack_tokens.extend(ack.id.map(|id| (id, token.clone())));
         self.unsent_acks.insert(token.clone());
