@@ -1,6 +1,11 @@
 //! `trunkline consume`: prints a subscription's messages from a stream and acknowledges them.
 
+use std::collections::VecDeque;
+use std::future::ready;
+use std::io;
+
 use tokio::time::Instant;
+use trunkline_api::check;
 use trunkline_api::status::deadline_exceeded;
 use trunkline_client::api::{AckMode, ExpiredRange, KeyShard};
 use trunkline_client::{Acked, Client, ConsumeOptions, Delivery, Event};
@@ -27,8 +32,16 @@ same key go to only one process at a time.";
 
 /// Maximum number of acknowledgements in flight. Printing pauses at this limit.
 const ACKS_MAX: usize = 1_000;
+/// Like [`ACKS_MAX`], if the output is a file. Many acknowledgements then share a request.
+const FILE_ACKS_MAX: usize = 10_000;
 /// Maximum number of messages that are prefetched but not yet printed.
 const PREFETCH_MAX: u32 = 100;
+/// Like [`PREFETCH_MAX`], if the output is a file. No slow reader can then keep the messages from other processes.
+const FILE_PREFETCH_MAX: u32 = 1_000;
+/// The number of messages after which a file is flushed. It is also flushed whenever no further message is ready.
+const FLUSH_MESSAGES: usize = 250;
+/// Like [`FLUSH_MESSAGES`], for their size.
+const FLUSH_BYTES: u64 = 512 << 10;
 
 /// The arguments of `trunkline consume`.
 #[derive(Clone, Debug, clap::Args)]
@@ -58,14 +71,16 @@ fn parse_shard(text: &str) -> Result<KeyShard, String> {
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let mut interrupted = (context.interrupted)();
     let client = context.client(&args.connection)?;
+    let is_file = context.out.is_stdout_a_file();
+    let acks_max = if is_file { FILE_ACKS_MAX } else { ACKS_MAX };
     let options = ConsumeOptions {
-        messages_max: prefetch_limit(&client, &args).await,
+        messages_max: prefetch_limit(&client, &args, is_file).await,
         total_max: args.max,
         key_shard: args.shard,
         ..ConsumeOptions::default()
     };
     let mut consumer = client.consume(&args.topic, &args.consumer, options);
-    let (mut printed, mut acks, mut all_acked) = (0, Vec::new(), true);
+    let (mut printed, mut pending, mut all_acked) = (0, Pending::default(), true);
     let mut cut_off = Box::pin(client.next_cut_off());
     let result = loop {
         if args.max.is_some_and(|max| printed >= max) {
@@ -80,6 +95,10 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
                 continue;
             }
             event = consumer.next() => event,
+            () = ready(()), if !pending.unflushed.is_empty() => match pending.flush(context) {
+                Ok(()) => continue,
+                Err(error) => break Err(error.into()),
+            },
         };
         let outcome = match event {
             Some(Ok(Event::Message(delivery))) => {
@@ -90,7 +109,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
                     () = &mut interrupted => Err(Failure::Interrupted),
                 };
                 match outcome {
-                    Ok(()) => acks.push(delivery.ack()),
+                    Ok(()) => pending.add(delivery),
                     // Release without counting an attempt, because the message did not cause the failure.
                     Err(_) => delivery.release(),
                 }
@@ -98,7 +117,9 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
             }
             Some(Ok(Event::Expired { partition, from, to })) => {
                 let range = ExpiredRange { partition: partition.get(), from, to, ..ExpiredRange::default() };
-                messages::print_expired(context, &args.topic, &range).map_err(Failure::from)
+                // The next call of the consumer acknowledges the range.
+                let outcome = messages::print_expired(context, &args.topic, &range);
+                outcome.and_then(|()| pending.flush(context)).map_err(Failure::from)
             }
             Some(Err(status)) => Err(status.into()),
             None => break Ok(()),
@@ -106,28 +127,72 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         if let Err(failure) = outcome {
             break Err(failure);
         }
-        if acks.len() >= ACKS_MAX {
-            all_acked &= wait_for_acks(context, std::mem::take(&mut acks)).await;
+        if (!is_file || pending.is_full())
+            && let Err(error) = pending.flush(context)
+        {
+            break Err(error.into());
+        }
+        if pending.acks.len() >= acks_max {
+            all_acked &= wait_for_acks(context, pending.acks.drain(..FLUSH_MESSAGES).collect()).await;
         }
     };
+    // A further flush could wait for the reader of a pipe, although nothing is left to acknowledge.
+    let flushed = if pending.unflushed.is_empty() { Ok(()) } else { pending.flush(context) };
+    let result = result.and(flushed.map_err(Failure::from));
     // After a timeout, the prefetched messages are redelivered at their ack deadline.
     let close = tokio::time::timeout(trunkline_types::limits::DEADLINE_DEFAULT, consumer.close());
-    let (_, last_acked) = tokio::join!(close, wait_for_acks(context, acks));
+    let (_, last_acked) = tokio::join!(close, wait_for_acks(context, pending.acks.into()));
     match result {
         Ok(()) | Err(Failure::OutputClosed) if !(all_acked && last_acked) => Err(Failure::AlreadyReported),
         result => result,
     }
 }
 
-/// Returns how many messages to prefetch. In IMMEDIATE mode, prefetched messages are lost on exit, so this is
-/// 1 if the mode is IMMEDIATE or unknown.
-async fn prefetch_limit(client: &Client, args: &Args) -> u32 {
-    let response = client.subscription(&args.topic, &args.consumer).await;
-    let options = response.ok().and_then(|response| response.subscription?.options);
-    if options.is_some_and(|options| options.ack_mode() != AckMode::Immediate) { PREFETCH_MAX } else { 1 }
+/// The printed messages whose acknowledgements are not known to be committed.
+#[derive(Default)]
+struct Pending {
+    /// The messages whose lines may still be in the output's buffer. They must not be acknowledged yet.
+    unflushed: Vec<Delivery>,
+    unflushed_bytes: u64,
+    /// The oldest is first.
+    acks: VecDeque<Acked>,
 }
 
-/// Prints a message and flushes the output.
+impl Pending {
+    fn add(&mut self, delivery: Delivery) {
+        let large_bytes = delivery.received().large.map_or(0, |large| large.bytes);
+        self.unflushed_bytes += check::size(delivery.message()) as u64 + large_bytes;
+        self.unflushed.push(delivery);
+    }
+
+    fn is_full(&self) -> bool {
+        self.unflushed.len() >= FLUSH_MESSAGES || self.unflushed_bytes >= FLUSH_BYTES
+    }
+
+    /// Flushes the output, and then acknowledges the messages. Releases them if that fails.
+    fn flush(&mut self, context: &mut Context) -> io::Result<()> {
+        let flushed = context.out.flush();
+        for delivery in self.unflushed.drain(..) {
+            match flushed {
+                Ok(()) => self.acks.push_back(delivery.ack()),
+                Err(_) => delivery.release(),
+            }
+        }
+        self.unflushed_bytes = 0;
+        flushed
+    }
+}
+
+/// Returns how many messages to prefetch. In IMMEDIATE mode, prefetched messages are lost on exit, so this is
+/// 1 if the mode is IMMEDIATE or unknown.
+async fn prefetch_limit(client: &Client, args: &Args, is_file: bool) -> u32 {
+    let response = client.subscription(&args.topic, &args.consumer).await;
+    let options = response.ok().and_then(|response| response.subscription?.options);
+    let limit = if is_file { FILE_PREFETCH_MAX } else { PREFETCH_MAX };
+    if options.is_some_and(|options| options.ack_mode() != AckMode::Immediate) { limit } else { 1 }
+}
+
+/// Prints a message with its whole payload.
 async fn print(
     args: &Args,
     client: &Client,
@@ -137,8 +202,7 @@ async fn print(
     let fetch = client.fetch(&args.topic, delivery.id()).partition(delivery.partition());
     let fetch = fetch.for_delivery(&args.consumer, delivery.token());
     let message = messages::with_whole_payload(fetch, delivery.received()).await?;
-    messages::print_whole(context, &args.topic, &message, delivery.attempt())?;
-    Ok(context.out.flush()?)
+    Ok(messages::print_whole(context, &args.topic, &message, delivery.attempt())?)
 }
 
 /// Waits for the acknowledgements, and returns whether all of them were committed.

@@ -3,15 +3,19 @@
 //! The JSON has the form of [`trunkline_json`]. A line is normally a message of the API, to which a command can add fields.
 
 use std::fmt;
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 
 use comfy_table::Table;
 use serde::Serialize;
 use serde_json::{Value, json};
-use trunkline_json::report_to_json;
+use trunkline_json::{report_to_json, write_line};
 
 use crate::failure::{Exit, Failure};
 use crate::output;
+
+/// The size of the buffer for a file. It holds the lines between two flushes of `consume`, so that processes that append to one
+/// file do not split each other's lines.
+const FILE_BUFFER_BYTES: usize = 4 << 20;
 
 /// Prints the results, notes and errors of a command.
 ///
@@ -23,6 +27,7 @@ pub struct Printer {
     stdout: Box<dyn Write + Send>,
     stderr: Box<dyn Write + Send>,
     json: bool,
+    is_stdout_a_file: bool,
 }
 
 /// A table whose rows are added with [`Printer::add_row`].
@@ -45,12 +50,24 @@ impl fmt::Debug for Printer {
 impl Printer {
     /// Creates a printer that writes JSON if `json` is set, and text otherwise.
     pub fn new(stdout: impl Write + Send + 'static, stderr: impl Write + Send + 'static, json: bool) -> Self {
-        Self { stdout: Box::new(stdout), stderr: Box::new(stderr), json }
+        Self { stdout: Box::new(stdout), stderr: Box::new(stderr), json, is_stdout_a_file: false }
     }
 
     /// Replaces the destination of results.
     pub fn set_stdout(&mut self, stdout: impl Write + Send + 'static) {
         self.stdout = Box::new(stdout);
+        self.is_stdout_a_file = false;
+    }
+
+    /// Like [`Self::set_stdout`], for a regular file. It has no reader to wait for, so a command may flush less often.
+    pub fn set_stdout_file(&mut self, file: impl Write + Send + 'static) {
+        self.stdout = Box::new(BufWriter::with_capacity(FILE_BUFFER_BYTES, file));
+        self.is_stdout_a_file = true;
+    }
+
+    /// See [`Self::set_stdout_file`].
+    pub(crate) fn is_stdout_a_file(&self) -> bool {
+        self.is_stdout_a_file
     }
 
     /// Prints a result that has no protobuf message: with `text`, or as one line of JSON.
@@ -169,7 +186,6 @@ impl Printer {
     }
 
     fn write_json(&mut self, value: &Value) -> io::Result<()> {
-        serde_json::to_writer(&mut self.stdout, value).map_err(io::Error::from)?;
-        self.stdout.write_all(b"\n")
+        write_line(&mut self.stdout, value)
     }
 }

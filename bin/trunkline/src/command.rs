@@ -23,7 +23,7 @@ use trunkline_types::SupportedVersions;
 
 use self::help::{group_commands, suggest_command, unwrap_notes};
 use self::manual::{Completions, ManPages};
-use self::pipe::SynchronousPipe;
+use self::pipe::{SynchronousPipe, stdout_file};
 use self::probe::Probe;
 use crate::dev::Dev;
 use crate::environment::signals::interrupted;
@@ -204,10 +204,12 @@ async fn run_client_command(
     matches: &ArgMatches,
     mut out: Printer,
 ) -> ExitCode {
-    if matches!(command, trunkline_cli::Command::Pop(_) | trunkline_cli::Command::Consume(_))
-        && let Some(pipe) = SynchronousPipe::stdout()
-    {
-        out.set_stdout(BufWriter::new(pipe));
+    if matches!(command, trunkline_cli::Command::Pop(_) | trunkline_cli::Command::Consume(_)) {
+        if let Some(pipe) = SynchronousPipe::stdout() {
+            out.set_stdout(BufWriter::new(pipe));
+        } else if let Some(file) = stdout_file() {
+            out.set_stdout_file(file);
+        }
     }
     trunkline_cli::run(command, matches, context(out)).await.into()
 }

@@ -67,6 +67,26 @@ async fn closed_output_releases_unprinted_messages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn consume_acks_the_messages_of_a_file_only_after_they_are_written() {
+    // The file accepts this many writes. The three messages are ready together, so they need only one.
+    for (writes, acked) in [(1, 3), (0, 0)] {
+        let fixture = Fixture::new();
+        let router = metadata_router().merge(fixture.subscription.router());
+        let described = Router::new().unary(pop_service::GET_SUBSCRIPTION, |_, _| async {
+            let subscription =
+                trunkline_api::v1::Subscription { options: Some(Default::default()), ..Default::default() };
+            Ok(GetSubscriptionResponse { subscription: Some(subscription), status: None })
+        });
+        fixture.server.add_routes(&fixture.network, router.merge(described));
+        fixture.subscription.push(1..=3);
+        let to_file = |context: &mut Context| context.out.set_stdout_file(ClosingOutput(writes));
+        fixture.run_with("consume orders billing --max 3 --json", to_file).await;
+        let settled = fixture.subscription.with(|state| (state.acked.len(), state.released.len()));
+        assert_eq!(settled, (acked, 3 - acked));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn consume_fails_if_an_ack_fails() {
     let fixture = Fixture::new();
     fixture.subscription.push([1]);

@@ -1,9 +1,17 @@
 //! Standard output for commands that acknowledge the messages that they print.
 
+use std::fs::File;
 use std::io::{self, Stdout, Write};
+use std::os::fd::AsFd as _;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
+
+/// Returns standard output if it is a regular file.
+pub(crate) fn stdout_file() -> Option<File> {
+    let file = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
+    file.metadata().ok()?.is_file().then_some(file)
+}
 
 /// A pipe on standard output whose `flush` returns only after the reader has read everything.
 ///

@@ -92,6 +92,17 @@ def test_head_acknowledges_only_the_lines_that_it_reads(shared, nyc, command):
     assert nyc.position() == 2
 
 
+def test_consume_to_a_file_acknowledges_its_lines_while_it_waits_for_more(shared, nyc, tmp_path) -> None:
+    with_backlog(nyc, 500)
+    path, command = tmp_path / "lines", [BINARY, "consume", nyc.topic, "c", "--dc", "nyc", "--json"]
+    with path.open("wb") as file, subprocess.Popen(command, stdout=file, env=shared.cli_env()) as process:
+        try:
+            wait_until(lambda: nyc.position() == 500)
+        finally:
+            process.kill()
+    assert [int(json.loads(line)["messageId"]) for line in path.read_text().splitlines()] == list(range(1, 501))
+
+
 def test_acknowledged_payloads_are_printed_in_full(shared, nyc):
     large = os.urandom(2 * MIB)
     nyc.subscribe()
