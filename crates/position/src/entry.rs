@@ -106,7 +106,7 @@ impl Create {
             topic: self.topic,
             consumer: self.consumer,
             instance: index,
-            options: self.options,
+            options: self.options.into(),
             generation: Generation(0),
             partitions: partitions.collect(),
             dispatcher: None,
@@ -120,7 +120,7 @@ impl Create {
             dispatched_filter: None,
             holds_messages: false,
             errors: StoredErrors::default(),
-            decisions: Decisions::default(),
+            decisions: None,
         }
     }
 }

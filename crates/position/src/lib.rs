@@ -34,6 +34,7 @@ mod limits;
 mod options;
 mod progress;
 mod redrives;
+mod shared;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests;
@@ -59,6 +60,8 @@ pub use limits::DEAD_LETTERS_AT_ONCE;
 pub use options::Options;
 pub use progress::{AckSummary, Progress};
 pub use redrives::Redrives;
+use shared::Interner;
+pub use shared::Shared;
 pub use subscription::{
     AttemptCounts, DeadLetterDedupKeys, PartitionCommit, PopNode, RetryDelay, Subscription, TokenSecret,
 };
@@ -81,7 +84,10 @@ const SUBSCRIPTION_BYTES: usize = 256;
 /// The replicated state of a position group: all of its subscriptions, consumer groups and transactional IDs.
 #[derive(Debug)]
 pub struct Positions {
-    subscriptions: BTreeMap<SubscriptionKey, Subscription>,
+    /// The values are boxed, because almost half of the tree's slots are empty.
+    subscriptions: BTreeMap<SubscriptionKey, Box<Subscription>>,
+    options: Interner<Options>,
+    dispatchers: Interner<PopNode>,
     /// An index of `subscriptions` in listing order.
     by_name: BTreeSet<ListingKey>,
     /// The part of `by_name` that may have background work. Pop servers list it every few seconds.
@@ -141,6 +147,8 @@ impl Positions {
     pub fn new(subscriptions_max: usize) -> Self {
         Self {
             subscriptions: BTreeMap::new(),
+            options: Interner::new(),
+            dispatchers: Interner::new(),
             by_name: BTreeSet::new(),
             background: BTreeSet::new(),
             global_names: BTreeMap::new(),
@@ -176,7 +184,7 @@ impl Positions {
 
     /// Returns the subscription of `consumer` to `topic`, if it exists.
     pub fn find(&self, topic: TopicId, consumer: &ConsumerName) -> Option<&Subscription> {
-        self.subscriptions.get(&(topic, consumer.clone()))
+        self.subscriptions.get(&(topic, consumer.clone())).map(Box::as_ref)
     }
 
     /// Returns the subscription that has the global name `consumer`, if there is one.
@@ -212,7 +220,7 @@ impl Positions {
             }
             if topic.is_none_or(|wanted| wanted == name) && consumer.is_none_or(|wanted| wanted == subscriber)
             {
-                subscriptions.extend(self.subscriptions.get(&(*id, subscriber.clone())));
+                subscriptions.extend(self.find(*id, subscriber));
             }
             if subscriptions.len() >= limit || examined + 1 >= SCAN_MAX {
                 return Page { subscriptions, next_after: Some((name.clone(), subscriber.clone())) };
@@ -308,7 +316,7 @@ impl Positions {
 
     /// Encodes the state in key order, for a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
-        let subscriptions: Vec<&Subscription> = self.subscriptions.values().collect();
+        let subscriptions: Vec<&Subscription> = self.subscriptions.values().map(Box::as_ref).collect();
         let bytes = subscriptions.len() * SUBSCRIPTION_BYTES + self.consumer_groups.counted_bytes();
         let snapshot = Snapshot {
             subscriptions,
@@ -343,9 +351,9 @@ impl Positions {
         if let Some(existing) = self.subscriptions.get_mut(&key) {
             return if existing.options.values == create.options.values {
                 existing.record_activity();
-                ApplyResult::Existing(Box::new(existing.clone()))
+                ApplyResult::Existing(existing.clone())
             } else {
-                ApplyResult::OptionsDiffer(Box::new(existing.clone()))
+                ApplyResult::OptionsDiffer(existing.clone())
             };
         }
         if let Some(&topic) = self.global_names.get(&create.consumer) {
@@ -365,11 +373,11 @@ impl Positions {
             return ApplyResult::NotFound;
         };
         if subscription.fencing_token != acquire.token_seen {
-            return ApplyResult::AcquireConflict(Box::new(subscription.clone()));
+            return ApplyResult::AcquireConflict(subscription.clone());
         }
-        subscription.fence(Some(acquire.dispatcher));
+        subscription.fence(Some(self.dispatchers.intern(acquire.dispatcher.into())));
         subscription.record_activity();
-        ApplyResult::Acquired(Box::new(subscription.clone()))
+        ApplyResult::Acquired(subscription.clone())
     }
 
     fn commit(&mut self, commit: Commit) -> Result<(), CommitRejection> {
@@ -382,8 +390,8 @@ impl Positions {
                 counts: BTreeMap::new(),
                 dead_letter_keys: DeadLetterDedupKeys::new(),
                 errors: StoredErrors::default(),
-                decisions: Decisions::default(),
-                ..subscription.clone()
+                decisions: None,
+                ..Subscription::clone(subscription)
             })));
         }
         let weight = subscription.weight();
@@ -396,7 +404,9 @@ impl Positions {
         if subscription.counts.is_empty() != had_no_counts {
             index_background(&mut self.background, subscription);
         }
-        subscription.decisions.merge(&commit.decisions);
+        if !is_default(&commit.decisions) {
+            subscription.decisions.get_or_insert_default().merge(&commit.decisions);
+        }
         subscription.holds_messages = commit.holds_messages;
         subscription.record_activity();
         Ok(())
@@ -410,30 +420,31 @@ impl Positions {
         let is_same = subscription.instance == seek.instance;
         if is_same && seek.seek_id != 0 && subscription.recent_seeks.contains(&seek.seek_id) {
             return ApplyResult::SeekApplied {
-                subscription: Box::new(subscription.clone()),
+                subscription: subscription.clone(),
                 previous_dispatcher: None,
             };
         }
         // A delayed seek must not undo a newer one.
         if !is_same || subscription.generation != seek.generation_seen {
-            return ApplyResult::Conflict(Box::new(subscription.clone()));
+            return ApplyResult::Conflict(subscription.clone());
         }
         let weight = subscription.weight();
         let previous_dispatcher = subscription.start_generation(seek.partitions, seek.seek_id);
         index_background(&mut self.background, subscription);
         self.weight += subscription.weight() - weight;
-        ApplyResult::SeekApplied { subscription: Box::new(subscription.clone()), previous_dispatcher }
+        ApplyResult::SeekApplied { subscription: subscription.clone(), previous_dispatcher }
     }
 
     fn update(&mut self, update: Update) -> ApplyResult {
         let key = (update.topic_id, update.consumer);
         let Some(subscription) = self.subscriptions.get_mut(&key) else { return ApplyResult::NotFound };
         subscription.record_activity();
-        let has_options = subscription.options == update.options;
+        let has_options = *subscription.options == update.options;
         let is_expected = has_options
-            || (subscription.options == update.options_seen && subscription.revision <= update.revision_seen);
+            || (*subscription.options == update.options_seen
+                && subscription.revision <= update.revision_seen);
         if subscription.instance != update.instance || !is_expected {
-            return ApplyResult::Conflict(Box::new(subscription.clone()));
+            return ApplyResult::Conflict(subscription.clone());
         }
         let (filter, from) = (&update.options.values.filter, &update.filter_from);
         let weight = subscription.weight();
@@ -441,9 +452,9 @@ impl Positions {
         self.weight += subscription.weight() - weight;
         // An update that only confirms the options also gets a revision, so that a delayed one cannot follow it.
         if has_options && !changes_filter && subscription.revision != update.revision_seen {
-            return ApplyResult::Updated(Box::new(subscription.clone()));
+            return ApplyResult::Updated(subscription.clone());
         }
-        subscription.options = update.options;
+        subscription.options = self.options.intern(update.options.into());
         index_background(&mut self.background, subscription);
         subscription.revision = subscription.revision.saturating_add(1);
         if subscription.options.delete_after_idle_ms().is_some() {
@@ -451,7 +462,7 @@ impl Positions {
         } else {
             self.with_idle_limit.remove(&key);
         }
-        ApplyResult::Updated(Box::new(subscription.clone()))
+        ApplyResult::Updated(subscription.clone())
     }
 
     fn delete(&mut self, delete: Delete) -> ApplyResult {
@@ -461,7 +472,7 @@ impl Positions {
         let Some(removed) = removed else { return ApplyResult::NotFound };
         let redrives = removed.partitions.into_iter().map(|progress| progress.history.redrives);
         self.keep_orphaned(key, PartitionCount::MAX.partitions().zip(redrives).collect());
-        ApplyResult::Deleted { previous_dispatcher: removed.dispatcher }
+        ApplyResult::Deleted { previous_dispatcher: removed.dispatcher.as_deref().cloned() }
     }
 
     fn record_redrives(&mut self, record: RecordRedrives) -> ApplyResult {
@@ -512,7 +523,7 @@ impl Positions {
     }
 
     fn with_idle_limit(&self) -> impl Iterator<Item = &Subscription> {
-        self.with_idle_limit.iter().filter_map(|key| self.subscriptions.get(key))
+        self.with_idle_limit.iter().filter_map(|key| self.subscriptions.get(key)).map(Box::as_ref)
     }
 
     fn topic_deleted(&mut self, index: u64, topic: TopicId) -> ApplyResult {
@@ -529,7 +540,7 @@ impl Positions {
 
     fn of_topic(&self, topic: TopicId) -> impl Iterator<Item = (&SubscriptionKey, &Subscription)> + '_ {
         let from = self.subscriptions.range((topic, least_consumer())..);
-        from.take_while(move |((id, _), _)| *id == topic)
+        from.take_while(move |((id, _), _)| *id == topic).map(|(key, subscription)| (key, &**subscription))
     }
 
     /// Returns the IDs of the topics that have any state in this group, in ascending order. Only IDs greater
@@ -549,13 +560,8 @@ impl Positions {
 
     fn insert(&mut self, mut subscription: Subscription) {
         let (id, consumer) = (subscription.topic_id, subscription.consumer.clone());
-        // Most subscriptions have the same options, and clones share their memory.
-        let before = self.subscriptions.range(..(id, consumer.clone())).next_back();
-        let after = self.subscriptions.range((id, consumer.clone())..).next();
-        let mut neighbors = before.into_iter().chain(after).map(|(_, other)| &other.options.values);
-        if let Some(same) = neighbors.find(|values| **values == subscription.options.values) {
-            subscription.options.values = same.clone();
-        }
+        subscription.options = self.options.intern(subscription.options);
+        subscription.dispatcher = subscription.dispatcher.map(|node| self.dispatchers.intern(node));
         index_background(&mut self.background, &subscription);
         self.by_name.insert((subscription.topic.clone(), consumer.clone(), id));
         if subscription.options.delete_after_idle_ms().is_some() {
@@ -565,11 +571,11 @@ impl Positions {
             self.global_names.insert(consumer.clone(), id);
         }
         self.weight += subscription.weight();
-        self.subscriptions.insert((id, consumer), subscription);
+        self.subscriptions.insert((id, consumer), Box::new(subscription));
     }
 
     fn remove(&mut self, key: &SubscriptionKey) -> Option<Subscription> {
-        let removed = self.subscriptions.remove(key)?;
+        let removed = *self.subscriptions.remove(key)?;
         self.weight -= removed.weight();
         let name = (removed.topic.clone(), removed.consumer.clone(), removed.topic_id);
         self.by_name.remove(&name);

@@ -6,7 +6,6 @@ use std::ops::Range;
 
 use minicbor::{Decode, Encode};
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX};
-use trunkline_types::stored::is_default;
 use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, Partition, PartitionedId,
     ProducerSeq, TopicId, TopicName,
@@ -19,6 +18,7 @@ use super::history::HistoryLimits;
 use super::options::Options;
 use super::progress::Progress;
 use super::redrives::Redrives;
+use super::shared::Shared;
 
 /// The secret from which the dispatchers of one subscription sign its ack tokens. It has 128 bits, is generated at
 /// random when the subscription is created, and is never sent to clients.
@@ -147,7 +147,7 @@ pub struct Subscription {
     pub instance: u64,
     /// The current options.
     #[n(4)]
-    pub options: Options,
+    pub options: Shared<Options>,
     /// The number of seeks so far.
     #[n(5)]
     pub generation: Generation,
@@ -157,7 +157,7 @@ pub struct Subscription {
     pub partitions: Vec<Progress>,
     /// The current dispatcher. `None` before the first acquisition and after a seek.
     #[n(7)]
-    pub dispatcher: Option<PopNode>,
+    pub dispatcher: Option<Shared<PopNode>>,
     /// Incremented by each acquisition and each seek, which fences off the previous dispatcher. Starts at 0.
     #[n(8)]
     pub fencing_token: FencingToken,
@@ -190,9 +190,9 @@ pub struct Subscription {
     /// The error texts of messages in `counts`.
     #[n(17)]
     pub errors: StoredErrors,
-    /// The decisions of the dispatchers of this generation.
-    #[cbor(n(18), skip_if = "is_default")]
-    pub decisions: Decisions,
+    /// The decisions of the dispatchers of this generation, or `None` if they have made none.
+    #[n(18)]
+    pub decisions: Option<Box<Decisions>>,
 }
 
 impl Subscription {
@@ -231,7 +231,7 @@ impl Subscription {
     }
 
     /// Replaces the dispatcher, and returns the previous one.
-    pub(super) fn fence(&mut self, successor: Option<PopNode>) -> Option<PopNode> {
+    pub(super) fn fence(&mut self, successor: Option<Shared<PopNode>>) -> Option<Shared<PopNode>> {
         self.fencing_token = FencingToken(self.fencing_token.0.saturating_add(1));
         self.dispatched_filter = None;
         for progress in &mut self.partitions {
@@ -249,7 +249,7 @@ impl Subscription {
     ) -> Option<PopNode> {
         self.generation = Generation(self.generation.0.saturating_add(1));
         self.holds_messages = false;
-        self.decisions = Decisions::default();
+        self.decisions = None;
         self.recent_seeks.truncate(RECENT_SEEKS_MAX - 1);
         self.recent_seeks.insert(0, seek);
         let limits = self.extend(length_for(&moved));
@@ -258,7 +258,7 @@ impl Subscription {
             self.remove_counts(partition, 0..u64::MAX);
         }
         self.merge_failures(DeadLetterDedupKeys::new(), &StoredErrors::default());
-        self.fence(None)
+        self.fence(None).as_deref().cloned()
     }
 
     /// Merges a commit's acknowledgements and counts. Returns `false`, and changes nothing, if the acknowledged IDs would

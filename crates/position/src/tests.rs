@@ -178,11 +178,11 @@ fn one_concurrent_acquire_wins() {
     assert_eq!(positions.apply(8, acquire(0, 1)), ApplyResult::NotFound);
     positions.apply(9, create("c", LATEST, 5));
     let ApplyResult::Acquired(won) = positions.apply(10, acquire(0, 1)) else { panic!("not acquired") };
-    assert_eq!((won.fencing_token, won.dispatcher), (FencingToken(1), Some(node(1))));
+    assert_eq!((won.fencing_token, won.dispatcher), (FencingToken(1), Some(node(1).into())));
     let ApplyResult::AcquireConflict(lost) = positions.apply(11, acquire(0, 2)) else {
         panic!("expected a conflict")
     };
-    assert_eq!((lost.fencing_token, lost.dispatcher), (FencingToken(1), Some(node(1))));
+    assert_eq!((lost.fencing_token, lost.dispatcher), (FencingToken(1), Some(node(1).into())));
     assert!(matches!(positions.apply(12, acquire(1, 2)), ApplyResult::Acquired(_)));
 }
 
@@ -471,6 +471,17 @@ fn global_name_belongs_to_one_topic_until_deleted() {
         assert_eq!(positions.find_global(&consumer("@g")), None);
         positions.apply(5, second.clone());
         assert_eq!(positions.find_global(&consumer("@g")).map(|found| found.topic_id), Some(another));
+    }
+}
+
+#[test]
+fn equal_options_share_their_memory_after_a_restore_too() {
+    let (mut positions, mut restored) = (dispatched(), Positions::default());
+    positions.apply(11, create("d", LATEST, 5));
+    restored.restore(&positions.snapshot()).unwrap();
+    for state in [positions, restored] {
+        let other = state.find(TOPIC, &consumer("d")).unwrap();
+        assert!(std::ptr::eq::<Options>(&*found(&state).options, &*other.options));
     }
 }
 

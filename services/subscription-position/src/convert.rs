@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_position::{
-    AttemptCounts, History, HistoryLimits, Options, PartitionCommit, PopNode, Progress, RetryDelay,
-    StoredErrors, Subscription,
+    AttemptCounts, Decisions, History, HistoryLimits, Options, PartitionCommit, PopNode, Progress,
+    RetryDelay, StoredErrors, Subscription,
 };
 use trunkline_types::access::Authority;
 use trunkline_types::limits::{
@@ -169,7 +169,7 @@ pub(crate) fn encode_full(subscription: &Subscription) -> internal::StoredSubscr
     internal::StoredSubscription {
         delivery_counts,
         dead_letter_keys,
-        decisions: subscription.decisions.to_bytes().into(),
+        decisions: subscription.decisions.as_deref().map(Decisions::to_bytes).unwrap_or_default().into(),
         ..with_partitions(subscription, subscription.partitions.iter().map(encode).collect())
     }
 }
@@ -210,8 +210,8 @@ fn with_partitions(
     subscription: &Subscription,
     partitions: Vec<internal::PartitionProgress>,
 ) -> internal::StoredSubscription {
-    let dispatcher = subscription.dispatcher.as_ref().map(to_pop_node);
-    let Options { values, dead_letter_owner, webhook_owner } = subscription.options.clone();
+    let dispatcher = subscription.dispatcher.as_deref().map(to_pop_node);
+    let Options { values, dead_letter_owner, webhook_owner } = Options::clone(&subscription.options);
     internal::StoredSubscription {
         topic_id: subscription.topic_id.0,
         topic: subscription.topic.as_str().to_owned(),

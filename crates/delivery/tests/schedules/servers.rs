@@ -35,7 +35,7 @@ impl World {
             counts: subscription.counts.clone(),
             errors: subscription.errors.clone(),
             dead_lettering: subscription.dead_letter_keys.keys().copied().collect(),
-            decisions: subscription.decisions.clone(),
+            decisions: subscription.decisions.as_deref().cloned().unwrap_or_default(),
             policy: Policy {
                 ack_mode: self.mode,
                 ack_deadline_ms: ACK_DEADLINE_MS.into(),

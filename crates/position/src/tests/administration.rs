@@ -120,7 +120,7 @@ fn update_compares_options_and_keeps_dispatcher() {
     let ApplyResult::Updated(updated) = positions.apply(12, update(9, first.clone(), second.clone())) else {
         panic!("not updated")
     };
-    assert_eq!((&updated.options, updated.revision), (&second, 1));
+    assert_eq!((&*updated.options, updated.revision), (&second, 1));
     assert_eq!(
         (updated.generation, updated.fencing_token, updated.position(Partition::FIRST).0),
         (Generation(0), FencingToken(1), 6)
@@ -133,7 +133,7 @@ fn update_compares_options_and_keeps_dispatcher() {
     let ApplyResult::Conflict(current) = positions.apply(14, update(9, first, third.clone())) else {
         panic!("an update of outdated options was applied")
     };
-    assert_eq!(current.options, second);
+    assert_eq!(*current.options, second);
     assert!(matches!(positions.apply(15, update(8, second.clone(), third)), ApplyResult::Conflict(_)));
     assert_eq!(positions.apply(16, commit(9, 0, 1, &[7..8])), committed());
     assert!(matches!(positions.apply(17, create("c", LATEST, 1)), ApplyResult::OptionsDiffer(_)));

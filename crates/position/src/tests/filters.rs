@@ -6,7 +6,7 @@ use crate::limits::EARLIER_FILTERS_MAX;
 
 /// Applies the filter `attributes:NAME` from the ID `from` on.
 fn change(positions: &mut Positions, name: &str, from: u64) {
-    let seen = found(positions).options.clone();
+    let seen = Options::clone(&found(positions).options);
     let new = stored(SubscriptionOptions { filter: format!("attributes:{name}"), ..Default::default() });
     let Entry::Update(update) = update(9, seen, new) else { unreachable!() };
     let entry = Entry::Update(Update { filter_from: vec![MessageId(from)], ..update });

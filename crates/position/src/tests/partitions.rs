@@ -48,7 +48,9 @@ fn seek_in(generation: u64, starts: &[(u32, u64)]) -> Entry {
 /// Applies the filter `attributes:NAME` from the IDs `from` on.
 fn change_filter(positions: &mut Positions, name: &str, from: &[u64]) {
     let new = stored(SubscriptionOptions { filter: format!("attributes:{name}"), ..Default::default() });
-    let Entry::Update(update) = update(9, found(positions).options.clone(), new) else { unreachable!() };
+    let Entry::Update(update) = update(9, Options::clone(&found(positions).options), new) else {
+        unreachable!()
+    };
     let filter_from = from.iter().copied().map(MessageId).collect();
     assert!(matches!(
         positions.apply(20, Entry::Update(Update { filter_from, ..update })),
