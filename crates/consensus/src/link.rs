@@ -106,7 +106,7 @@ impl Link {
         self.enqueue(group, body, None, false);
     }
 
-    /// Like [`Self::notify`], but the notification waits for another request at any load, up to 64 ms.
+    /// Like [`Self::notify`], for a commit index that waits for another request at any load, up to 128 ms.
     pub(crate) fn notify_in_background(&self, group: GroupId, body: Body) {
         self.enqueue(group, body, None, true);
     }

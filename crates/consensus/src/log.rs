@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use trunkline_ports::{Batch, ConsensusError, ScanLimit, Storage, StorageError};
 use trunkline_types::{GroupId, MutexExt as _};
 use trunkline_wire::convert::Malformed;
@@ -32,6 +33,7 @@ struct Shared {
     writer: Writer,
     inner: Mutex<Inner>,
     durable_changes: watch::Sender<()>,
+    appended_at: watch::Sender<Option<Instant>>,
 }
 
 struct Inner {
@@ -91,8 +93,9 @@ impl RaftLog {
         }
         let next = metadata.last().map_or(0, |last| last.index() + 1);
         let inner = Inner { vote, committed, metadata, tail: Tail::new(next, tail_bytes_max), writes: 0 };
-        let durable_changes = watch::Sender::new(());
-        Ok(Self(Arc::new(Shared { group, storage, writer, inner: Mutex::new(inner), durable_changes })))
+        let (durable_changes, appended_at) = (watch::Sender::new(()), watch::Sender::new(None));
+        let inner = Mutex::new(inner);
+        Ok(Self(Arc::new(Shared { group, storage, writer, inner, durable_changes, appended_at })))
     }
 
     /// Returns the latest vote, which may not be durable yet.
@@ -129,6 +132,11 @@ impl RaftLog {
     /// Returns a receiver that is notified whenever appended entries become durable.
     pub(crate) fn durable_changes(&self) -> watch::Receiver<()> {
         self.0.durable_changes.subscribe()
+    }
+
+    /// Watches the time of the last append since the log was opened.
+    pub(crate) fn appended_at(&self) -> watch::Receiver<Option<Instant>> {
+        self.0.appended_at.subscribe()
     }
 
     /// Returns the ID of the entry at `index`, if the log has it or it is the last purged one.
@@ -239,6 +247,7 @@ impl RaftLogStorage<Types> for RaftLog {
         I::IntoIter: OptionalSend,
     {
         let (batch, number) = self.stage(entries);
+        self.0.appended_at.send_replace(Some(Instant::now()));
         let log = self.clone();
         let done = Box::new(move || {
             log.inner().tail.mark_durable(number);

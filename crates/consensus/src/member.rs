@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use trunkline_placement::required_voters;
 use trunkline_ports::consensus::EntryValidator;
@@ -295,13 +295,25 @@ impl Member {
         if !is_elected || self.stopped.is_cancelled() {
             return;
         }
-        if !self.is_leader() {
+        if self.is_leader() {
+            self.wait_for_append().await;
+        } else {
             self.peers.probe_all();
             if self.log.is_stuck() || !(has_stalled || self.reaches_quorum()) {
                 return;
             }
         }
         let _stopped = self.raft.trigger().heartbeat().await;
+    }
+
+    /// Waits for the next append, so that a heartbeat shares its messages. The wait ends a heartbeat interval after the last
+    /// append, which the followers count as a heartbeat.
+    async fn wait_for_append(&self) {
+        let mut appended_at = self.log.appended_at();
+        let due = appended_at.borrow().map(|at| at + self.timing.heartbeat);
+        if let Some(due) = due.filter(|due| *due > Instant::now()) {
+            let _elapsed = timeout_at(due, appended_at.changed()).await;
+        }
     }
 
     /// Returns whether this voter and those whose links are not silent are a quorum.

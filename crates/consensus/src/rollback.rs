@@ -19,18 +19,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use prometheus_client::metrics::gauge::Gauge;
 use prost::Message as _;
 use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_ports::{Batch, ConsensusError, NodeContext, ScanLimit, Storage, StorageError};
-use trunkline_types::{Incarnation, NodeId};
+use trunkline_types::{DatacenterName, Incarnation, NodeId};
 use trunkline_wire::internal::{RaftFrames, RaftProgress};
 
 use crate::keys;
 use crate::writer::Writer;
 
-/// Minimum time between two writes of the peers' progress.
+/// How long the peers' progress waits for a write of the log, before it gets an fsync of its own.
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// A short quarantine is a normal part of restoring a backup. It becomes a warning when it makes no progress for this long.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
@@ -154,24 +155,46 @@ impl RollbackGuard {
         self.peers.send_if_modified(|peers| peers.insert(peer, progress) != Some(progress));
     }
 
-    /// Saves the peers' progress whenever it changes.
+    /// Returns whether this voter should ask `peer` for its progress in the current second.
     ///
-    /// It bypasses the [`Writer`], because two idle voters would otherwise record each other's records forever.
+    /// The voters of a datacenter take turns in asking each voter of another one. Every datacenter thus learns each count once
+    /// per second. The clock affects only who asks.
+    pub(crate) fn is_turn_to_ask(&self, peer: NodeId) -> bool {
+        let (map, own) = (self.ctx.map(), &self.ctx.identity);
+        let Some(peer) = map.member(peer).filter(|peer| peer.datacenter != own.datacenter) else {
+            return true;
+        };
+        let rank = |id: NodeId, datacenter: &DatacenterName| {
+            let neighbors = map.nodes_of(own.role).filter(|node| node.datacenter == *datacenter);
+            neighbors.take_while(|node| node.id != id).count() as u64
+        };
+        // Aligned timers fire at whole and half seconds, so a turn begins between those.
+        let second = self.ctx.process.wall_clock_ms().saturating_add(250) / 1_000;
+        let turn = second + rank(own.node, &own.datacenter) + rank(peer.id, &peer.datacenter);
+        turn.is_multiple_of(map.voters_per_datacenter.into())
+    }
+
+    /// Saves the peers' progress whenever it changes, if possible with the next write of the log.
+    ///
+    /// A write of its own bypasses the [`Writer`], because two idle voters would otherwise record each other's records forever.
     pub(crate) async fn keep_saving(&self) {
         let mut peers = self.peers.subscribe();
         peers.mark_changed();
         while peers.changed().await.is_ok() {
-            let mut batch = Batch::new();
-            for (peer, progress) in peers.borrow_and_update().iter() {
-                batch.put(keys::STATE, keys::peer_progress(*peer), progress.encode_to_vec());
-            }
-            if batch.is_empty() {
+            let rows = progress_rows(&peers.borrow_and_update());
+            rows.iter().for_each(|(key, value)| self.writer.write_lazily(key.clone(), value.clone()));
+            tokio::time::sleep(SAVE_INTERVAL).await;
+            let unwritten = rows.iter().filter(|(key, _)| self.writer.cancel_lazy_write(key)).count();
+            if unwritten == 0 {
                 continue;
+            }
+            let mut batch = Batch::new();
+            for (key, value) in progress_rows(&peers.borrow_and_update()) {
+                batch.put(keys::STATE, key, value);
             }
             if let Err(error) = self.storage.write(batch).await {
                 return self.ctx.process.fail(&format!("the Raft log cannot be written: {error}"));
             }
-            tokio::time::sleep(SAVE_INTERVAL).await;
         }
     }
 
@@ -211,4 +234,12 @@ impl RollbackGuard {
             self.quarantined.set(0);
         }
     }
+}
+
+/// Returns the key and the value under which each peer's progress is stored.
+fn progress_rows(peers: &BTreeMap<NodeId, RaftProgress>) -> Vec<(Bytes, Bytes)> {
+    peers
+        .iter()
+        .map(|(peer, progress)| (keys::peer_progress(*peer), progress.encode_to_vec().into()))
+        .collect()
 }

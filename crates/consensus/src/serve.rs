@@ -10,10 +10,9 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_cluster::respond_by;
-use trunkline_cluster::stream::standby_timeout;
+use trunkline_cluster::stream::{Inbound, StreamError, standby_timeout};
 use trunkline_ports::services::RaftService;
 use trunkline_ports::{NodeContext, StorageError};
-use trunkline_rpc::peer_timer::peer_timeout;
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{CallContext, Receiver, Responder, Router};
 use trunkline_types::{GroupId, NodeId, NodeStatus};
@@ -153,9 +152,8 @@ const FRAMES_MAX: usize = 256;
 type PendingResponses = FuturesUnordered<BoxFuture<'static, RaftFrame>>;
 
 enum Event {
-    Message(Result<Option<RaftFrames>, Status>),
+    Message(Result<RaftFrames, StreamError>),
     Completed(RaftFrame),
-    IdleTimeout,
 }
 
 /// Performs the handshake, then handles requests until the stream ends or times out.
@@ -174,39 +172,30 @@ async fn serve_exchange(
     if responses.send(&hello).await.is_err() || hello.quarantined {
         return Ok(());
     }
-    let mut in_flight = PendingResponses::new();
+    let (mut requests, mut in_flight) = (Inbound::new(requests), PendingResponses::new());
     start_requests(first, is_member(), &members, &mut in_flight);
     loop {
         let message = match next_event(&mut requests, &mut in_flight).await {
-            Event::Message(Ok(Some(message))) => {
-                start_requests(message, is_member(), &members, &mut in_flight)
-            }
-            Event::Message(Ok(None)) => return Ok(()),
-            Event::Message(Err(status)) => return Err(status),
+            Event::Message(Ok(message)) => start_requests(message, is_member(), &members, &mut in_flight),
+            Event::Message(Err(error)) => return error.into_response(),
             Event::Completed(response) if response.id == NO_RESPONSE_ID => None,
             Event::Completed(response) => Some(batch_responses(response, &mut in_flight).await),
-            Event::IdleTimeout => return Err(Status::unavailable("the caller has been idle for too long")),
         };
         let Some(message) = message else { continue };
         let (write_ms, disk_slow) = (ctx.load.disk().latency_ms(), ctx.load.disk().is_slow());
-        if responses
-            .send(&RaftFrames { writes: guard.writes(), write_ms, disk_slow, ..message })
-            .await
-            .is_err()
-        {
+        let message = RaftFrames { writes: guard.writes(), write_ms, disk_slow, ..message };
+        if responses.send_owned(message).await.is_err() {
             return Ok(());
         }
     }
 }
 
-async fn next_event(requests: &mut Receiver<RaftFrames>, in_flight: &mut PendingResponses) -> Event {
+async fn next_event(requests: &mut Inbound<RaftFrames>, in_flight: &mut PendingResponses) -> Event {
     let has_capacity = in_flight.len() < IN_FLIGHT_MAX;
     tokio::select! {
         biased;
         Some(response) = in_flight.next() => Event::Completed(response),
-        message = peer_timeout(standby_timeout(), requests.next()), if has_capacity => {
-            message.map_or(Event::IdleTimeout, Event::Message)
-        }
+        message = requests.next_until(|since| since + standby_timeout()), if has_capacity => Event::Message(message),
     }
 }
 
@@ -260,6 +249,8 @@ fn handle(members: &MemberRegistry, request: RaftFrame, is_member: bool) -> BoxF
 }
 
 /// Executes `request` on `member`. Returns `None` if the group has stopped or the body has no response.
+///
+/// The largest futures are boxed, because every append would otherwise allocate and move room for them.
 async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Malformed> {
     let raft = member.raft();
     Ok(match request {
@@ -304,10 +295,11 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
         }
         Body::Propose(request) => {
             let deadline = deadline(request.wait_ms);
-            Some(Body::Proposed(propose_for_peer(member, request, deadline).await))
+            Some(Body::Proposed(Box::pin(propose_for_peer(member, request, deadline)).await))
         }
         Body::Confirm(request) => {
-            Some(Body::Confirmed(confirm_for_peer(member, request.hops, deadline(request.wait_ms)).await))
+            let deadline = deadline(request.wait_ms);
+            Some(Body::Confirmed(Box::pin(confirm_for_peer(member, request.hops, deadline)).await))
         }
         Body::Durable(notice) => {
             let map = member.ctx().map();

@@ -109,6 +109,11 @@ impl Writer {
     pub(crate) fn write_lazily(&self, key: Bytes, value: Bytes) {
         self.lazy.locked().insert(key, value);
     }
+
+    /// Takes back a row of [`Self::write_lazily`]. Returns `false` if a batch has taken it already.
+    pub(crate) fn cancel_lazy_write(&self, key: &Bytes) -> bool {
+        self.lazy.locked().remove(key).is_some()
+    }
 }
 
 /// Stops the process if the writer panics, because callers would otherwise wait forever.

@@ -33,6 +33,9 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The batching interval from which a notification waits for the next entries. With a shorter one, they rarely
 /// arrive before the tick, so the wait would only delay the followers.
 const LINGER_INTERVAL_MIN: Duration = Duration::from_millis(4);
+/// How long a background notification waits for another request. A group of nine voters makes its background assignments at
+/// this interval, so the next one normally replaces the notification.
+const BACKGROUND_NOTIFICATION_LINGER: Duration = BACKGROUND_LINGER.saturating_mul(2);
 
 /// How often a link without requests checks whether it needs a keepalive.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +88,7 @@ pub(super) async fn run(
                 let Err(error) = tokio::select! {
                     biased;
                     ended = read(inbound, &pending, on_message) => ended,
-                    ended = write(outbound, &mut queue, &contact, &pending, &ctx.batching, &guard) => ended,
+                    ended = write(outbound, &mut queue, &contact, &pending, &ctx.batching, &guard, peer) => ended,
                     () = probe_timeout(contact.subscribe()) => Err(StreamError::Unresponsive),
                 };
                 is_up.send_replace(false);
@@ -163,9 +166,10 @@ async fn write(
     pending: &PendingRequests,
     batching: &Batching,
     guard: &RollbackGuard,
+    peer: NodeId,
 ) -> Result<Infallible, StreamError> {
     // Notifications do not count as sent, because they bring no response that shows that the peer is alive.
-    let (mut sent_at, mut writes, mut had_written) = (Instant::now(), guard.writes(), false);
+    let (mut sent_at, mut writes, mut keepalives_due) = (Instant::now(), guard.writes(), 0_u8);
     let mut notifications = GroupSchedules::default();
     let (mut probes, mut keepalive_sent_at, mut checked_at) = (contact.subscribe(), sent_at, sent_at);
     loop {
@@ -191,13 +195,15 @@ async fn write(
                 checked_at = Instant::now();
                 // If this voter has written to its log, so has the peer, perhaps a little later. The responses to two
                 // keepalives bring the peer's new count, which the guard needs to detect a rollback.
-                let has_written = std::mem::replace(&mut writes, guard.writes()) != writes;
-                let is_standby = !std::mem::replace(&mut had_written, has_written)
-                    && !has_written
-                    && pending.busy_since().is_none();
+                if std::mem::replace(&mut writes, guard.writes()) != writes {
+                    keepalives_due = 2;
+                }
+                let needs_count = keepalives_due > 0 && guard.is_turn_to_ask(peer);
+                let is_standby = !needs_count && pending.busy_since().is_none();
                 if is_standby && sent_at.elapsed() + IDLE_CHECK_INTERVAL <= STANDBY_INTERVAL {
                     continue;
                 }
+                keepalives_due = keepalives_due.saturating_sub(1);
                 RaftFrames::default()
             }
         };
@@ -212,10 +218,10 @@ async fn write(
             });
         }
         outbound.ready().await?;
-        outbound.send(&message).await?;
         for frame in message.frames.iter().filter(|frame| frame.id == NO_RESPONSE_ID) {
             notifications.record_flush(frame.group, Instant::now());
         }
+        outbound.send_owned(message).await?;
     }
 }
 
@@ -226,6 +232,8 @@ async fn next_probe(contact: &mut watch::Receiver<Contact>) {
 
 /// Collects requests until one of them is due, or until a message is full. A request is due at once if it needs a response or
 /// follows a pause in its group's `notifications`. Otherwise it is due at the next tick, or later if it is background work.
+///
+/// An append with entries replaces the background notifications of its group, because it has the same commit index or a later one.
 async fn linger(
     first: Request,
     queue: &mut mpsc::Receiver<Request>,
@@ -238,7 +246,7 @@ async fn linger(
             || batching.interval() < LINGER_INTERVAL_MIN
             || notifications.follows_pause(request.frame.group, batching, now);
         match (request.is_background, is_urgent) {
-            (true, _) => now + BACKGROUND_LINGER,
+            (true, _) => now + BACKGROUND_NOTIFICATION_LINGER,
             (false, true) => now,
             (false, false) => batching.next_tick(now),
         }
@@ -249,6 +257,9 @@ async fn linger(
         && let Ok(Some(next)) = tokio::time::timeout_at(until, queue.recv()).await
     {
         until = until.min(due(&next));
+        if next.has_entries() {
+            batch.retain(|earlier| !earlier.is_background || earlier.frame.group != next.frame.group);
+        }
         batch.push_back(next);
     }
     batch
@@ -346,8 +357,8 @@ impl PendingRequests {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_wire::internal::RaftRefused;
     use trunkline_wire::internal::raft_frame::Body;
+    use trunkline_wire::internal::{RaftAppend, RaftRefused, RaftRun};
 
     use super::*;
 
@@ -376,6 +387,27 @@ mod tests {
         assert_eq!(pending.busy_since(), Some(start));
         pending.complete(RaftFrame { id: second, ..RaftFrame::default() });
         assert_eq!(pending.busy_since(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_replace_only_the_background_notifications_of_their_group() {
+        let append = |group, is_background, runs: Vec<RaftRun>| Request {
+            reply: (!runs.is_empty()).then(|| oneshot::channel().0),
+            frame: RaftFrame {
+                id: NO_RESPONSE_ID,
+                group,
+                body: Some(Body::Append(RaftAppend { runs, ..RaftAppend::default() })),
+            },
+            is_background,
+        };
+        let (sender, mut queue) = mpsc::channel(2);
+        for request in [append(2, true, Vec::new()), append(1, false, vec![RaftRun::default()])] {
+            assert!(sender.try_send(request).is_ok());
+        }
+        let first = append(1, true, Vec::new());
+        let batch = linger(first, &mut queue, &Batching::default(), &GroupSchedules::default()).await;
+        let sent = batch.iter().map(|request| (request.frame.group, request.has_entries()));
+        assert_eq!(Vec::from_iter(sent), [(2, false), (1, true)]);
     }
 
     #[test]

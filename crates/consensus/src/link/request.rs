@@ -24,11 +24,16 @@ pub(crate) struct Request {
     pub(crate) frame: RaftFrame,
     /// The channel for the response. `None` for a notification, which gets no response.
     pub(crate) reply: Option<oneshot::Sender<LinkResult>>,
-    /// Whether this is a notification that no caller waits for.
+    /// Whether this is a notification of the commit index that no caller waits for.
     pub(crate) is_background: bool,
 }
 
 impl Request {
+    /// Returns whether this is an append with entries.
+    pub(crate) fn has_entries(&self) -> bool {
+        matches!(&self.frame.body, Some(Body::Append(append)) if !append.runs.is_empty())
+    }
+
     /// Fails the request with [`LinkError::NotSent`].
     pub(crate) fn reject(self) {
         if let Some(reply) = self.reply {

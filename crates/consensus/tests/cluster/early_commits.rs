@@ -18,7 +18,7 @@ fn distant_datacenters() -> Cluster {
     Cluster::new(three_datacenters().round_trips(150), no_balancing())
 }
 
-fn nine_distant_voters() -> Cluster {
+pub(crate) fn nine_distant_voters() -> Cluster {
     Cluster::new(three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(150), no_balancing())
 }
 
@@ -93,6 +93,15 @@ async fn busy_leader_holds_back_notices_except_after_a_pause() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn heartbeats_share_the_messages_of_frequent_appends() {
+    let mut cluster = distant_datacenters();
+    let voters = start(&mut cluster).await;
+    // Appends and their responses take 400 messages, notices 200 and keepalives 120. Separate heartbeats would take 220 more.
+    let messages = messages_for_100_proposals(&cluster, &voters[0], 150).await;
+    assert!(messages < 830, "{messages} messages");
+}
+
+#[tokio::test(start_paused = true)]
 async fn read_index_covers_an_entry_that_only_a_follower_has_applied() {
     let mut cluster = distant_datacenters();
     let voters = start(&mut cluster).await;
@@ -107,20 +116,20 @@ async fn read_index_covers_an_entry_that_only_a_follower_has_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unused_voters_get_the_commit_index_with_the_next_append_or_after_64_ms() {
+async fn unused_voters_get_the_commit_index_with_the_next_append_or_after_128_ms() {
     let mut cluster = nine_distant_voters();
     let voters = start(&mut cluster).await;
     let leader = &voters[0];
     // Appends and their responses take 1,600 messages, and notices up to 800. Separate commit indexes would take 800, not 200.
     let messages = messages_for_100_proposals(&cluster, leader, 20).await;
     assert!(messages < 2_900, "{messages} messages");
-    // A heartbeat ends some of these waits.
+    // A heartbeat can end these waits.
     let mut longest = 0;
     for _ in 0..5 {
         sleep(Duration::from_secs(1)).await;
         longest = longest.max(apply_delay_ms(leader, &voters[4]).await);
     }
-    assert!((225 + 64..300).contains(&longest), "{longest} ms");
+    assert!((225 + 64..365).contains(&longest), "{longest} ms");
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,6 +10,7 @@ use trunkline_ports::{Batch, Consensus as _, ProposeError, Storage as _};
 use trunkline_testkit::{SimulatedNode, eventually};
 use trunkline_types::GroupId;
 
+use crate::early_commits::nine_distant_voters;
 use crate::nodes::{AppliedEntries, Cluster, GROUP, Voter, converge, within};
 use crate::{entry, no_balancing, propose, three_datacenters};
 
@@ -58,6 +59,40 @@ async fn restarted_peer_exposes_a_rollback() {
             trunkline_consensus::open(node.ctx.clone(), disk, no_balancing(), std::future::pending()).await;
         assert!(reopened.is_err_and(|error| error.to_string().contains("was rolled back")), "a second start");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_datacenter_exposes_a_recent_rollback_among_nine_voters() {
+    // The voters take turns by the second. The voters 6 to 8 are in the datacenter of neither the leader nor the copy.
+    for seconds in 10..13 {
+        let mut cluster = nine_distant_voters();
+        let voters = cluster.start_all().await;
+        sleep(Duration::from_secs(seconds)).await;
+        let copy = cluster.disks[&voters[4].id].duplicate();
+        propose(&voters[0], 1).await;
+        sleep(Duration::from_secs(2)).await;
+        voters.iter().for_each(|voter| voter.node.process.crash());
+        cluster.disks.insert(voters[4].id, copy);
+        let mut witnesses = Vec::new();
+        for voter in &voters[6..] {
+            witnesses.push(cluster.start(voter.id).await);
+        }
+        assert_stopped_for_rollback(&cluster.start(voters[4].id).await).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn progress_of_peers_shares_the_fsyncs_of_the_log() {
+    let mut cluster = Cluster::new(three_datacenters(), no_balancing());
+    let voters = cluster.start_all().await;
+    sleep(Duration::from_secs(5)).await;
+    let disk = &cluster.disks[&voters[0].id];
+    let before = disk.syncs();
+    for number in 0..100 {
+        propose(&voters[0], number).await;
+        sleep(Duration::from_millis(50)).await;
+    }
+    assert!(disk.syncs() - before <= 101, "{} fsyncs", disk.syncs() - before);
 }
 
 #[tokio::test(start_paused = true)]

@@ -175,7 +175,12 @@ impl ForwardingStream<'_> {
             let (clock, standby) = (self.exchange.reading(), self.active_since.is_none());
             self.sent_clock = (Instant::now(), clock.wall_ms);
             self.outbound
-                .send(&ForwardReportsRequest { hello: None, reports: frames, clock: Some(clock), standby })
+                .send_owned(ForwardReportsRequest {
+                    hello: None,
+                    reports: frames,
+                    clock: Some(clock),
+                    standby,
+                })
                 .await?;
         }
     }
