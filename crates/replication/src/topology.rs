@@ -104,6 +104,19 @@ impl Topology {
         self.holders(bucket).iter().filter(|holder| holder.role == BucketRole::Replica)
     }
 
+    /// Returns the other holders of `bucket` in this store's datacenter, in any role.
+    pub fn local_holders(&self, bucket: Bucket) -> impl Iterator<Item = &Holder> {
+        let holders = self.holders(bucket).iter();
+        holders.filter(|holder| holder.datacenter == self.local_datacenter && holder.node != self.me)
+    }
+
+    /// Returns this store's *siblings*: the other replicas of `bucket` in its datacenter.
+    pub fn siblings(&self, bucket: Bucket) -> impl Iterator<Item = NodeId> {
+        self.local_holders(bucket)
+            .filter(|holder| holder.role == BucketRole::Replica)
+            .map(|holder| holder.node)
+    }
+
     /// Returns the role of `node` in `bucket`, or `None` if it is not a holder.
     pub fn role(&self, node: NodeId, bucket: Bucket) -> Option<BucketRole> {
         self.holders(bucket).iter().find(|holder| holder.node == node).map(|holder| holder.role)

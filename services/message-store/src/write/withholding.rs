@@ -52,9 +52,9 @@ pub(crate) async fn withhold_after_restart(ctx: &NodeContext, layout: &Layout, c
 
 /// Returns the stores of which one must have a record of `bucket` before this store acknowledges it.
 fn witnesses(topology: &Topology, bucket: Bucket) -> Vec<NodeId> {
+    let siblings = Vec::from_iter(topology.siblings(bucket));
     let others = topology.replicas(bucket).map(|replica| replica.node).filter(|&node| node != topology.me());
-    let (siblings, remote): (Vec<NodeId>, Vec<NodeId>) = others.partition(|&node| topology.is_local(node));
-    if siblings.is_empty() { remote } else { siblings }
+    if siblings.is_empty() { others.collect() } else { siblings }
 }
 
 fn own_logs(catalog: &Catalog, me: NodeId) -> impl Iterator<Item = (LogNo, &LogState)> {
