@@ -114,6 +114,8 @@ pub(crate) struct Readers {
     waiting_queries: WaitingQueries,
     /// When a read of each bucket last arrived on a stream.
     read_at: BTreeMap<Bucket, Duration>,
+    /// The catalog's version of the options when the waiting reads were last checked for deleted topics.
+    checked_version: u64,
     open_blocks: OpenBlocks,
     compacted: CompactedTopics,
 }
@@ -132,6 +134,7 @@ impl Readers {
             waiting,
             waiting_queries,
             read_at,
+            checked_version: 0,
             open_blocks,
             compacted,
         }
@@ -387,10 +390,14 @@ impl Readers {
     /// Removes closed streams, and releases the waiting reads of deleted topics. Called once a second.
     pub(crate) fn each_second(&mut self, store: &StoreState) {
         let Self { streams, waiting, waiting_queries, .. } = self;
-        streams.retain(|_, stream| !stream.tx.is_closed());
-        waiting.retain_streams(|stream| streams.contains_key(&stream));
-        let is_deleted = |topic: TopicId| store.catalog.topic(topic).is_none_or(|topic| topic.deleted);
-        let mut released = waiting.take_topics(is_deleted);
+        if streams.extract_if(.., |_, stream| stream.tx.is_closed()).count() > 0 {
+            waiting.retain_streams(|stream| streams.contains_key(&stream));
+        }
+        let (mut released, version) = (Vec::new(), store.catalog.topics().options_version());
+        if std::mem::replace(&mut self.checked_version, version) != version {
+            released =
+                waiting.take_topics(|topic| store.catalog.topic(topic).is_none_or(|topic| topic.deleted));
+        }
         // The creation and the deletion of a partition wake no query.
         released.extend(waiting_queries.take_if(|stream, read| {
             let query = read.ends.as_ref().filter(|_| streams.contains_key(&stream));

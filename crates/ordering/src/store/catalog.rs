@@ -79,7 +79,7 @@ impl Catalog {
     /// methods of its logs, topics and groups. Appends the disk reads and deletions that the caller must start to
     /// `effects`.
     pub fn recovered(&mut self, effects: &mut Vec<CatalogEffect>) {
-        let topics: Vec<TopicId> = self.topics.iter().map(|(id, _)| id).collect();
+        let topics: Vec<TopicId> = self.topics.ids_from(TopicId(0)).collect();
         for id in topics {
             self.topics.advance(id, &mut self.logs, effects);
             effects.extend(self.may_purge(id).then_some(CatalogEffect::Purge(id)));

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use rustc_hash::FxHashMap;
 use trunkline_types::{LogId, NodeId, Sequence, TopicId};
 
 use crate::group::run_window::RunWindow;
@@ -52,7 +53,7 @@ impl PeerAcks {
 #[derive(Clone, Debug, Default)]
 struct TopicEnds {
     /// The sequence after each topic's last record. An entry can remain after the record is ordered.
-    ends: BTreeMap<TopicId, Sequence>,
+    ends: FxHashMap<TopicId, Sequence>,
     /// The records below this sequence were accepted before the store restarted, so they can belong to any topic.
     unknown_below: Sequence,
     /// The number of entries that the last cleanup has left.
@@ -68,6 +69,7 @@ impl TopicEnds {
         if self.ends.len() > 2 * self.kept + Self::SLACK {
             self.ends.retain(|_, end| *end > ordered_end);
             self.kept = self.ends.len();
+            self.ends.shrink_to(2 * (self.kept + Self::SLACK));
         }
     }
 }

@@ -8,6 +8,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use rustc_hash::FxHashMap;
 use thiserror::Error;
 use trunkline_types::access::{AccessPolicy, PrincipalName};
 use trunkline_types::limits::{PRODUCER_RANGES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, PRODUCERS_PER_STORE_MAX};
@@ -99,7 +100,7 @@ impl Counts {
 /// of its own.
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTracker {
-    topics: BTreeMap<TopicId, BTreeMap<ProducerId, ProducerSequences>>,
+    topics: FxHashMap<TopicId, BTreeMap<ProducerId, ProducerSequences>>,
     counts: Counts,
     /// See [`AccessPolicy::producer_quotas`].
     quotas: BTreeMap<ProducerOwner, (PrincipalName, u64)>,

@@ -209,8 +209,7 @@ impl TopicProgressReporter {
         let group = self.group;
         let own = catalog
             .topics()
-            .iter()
-            .map(|(id, _)| id)
+            .ids_from(TopicId(0))
             .filter(|id| catalog.groups().group_of(id.bucket()) == group);
         self.changed = own.collect();
     }
@@ -235,7 +234,7 @@ impl TopicProgressReporter {
         let mut topics: Vec<TopicId> =
             std::iter::from_fn(|| self.changed.pop_first()).take(PROGRESS_TOPICS_MAX).collect();
         let group = self.group;
-        let others = catalog.topics().iter_from(self.next).map(|(id, _)| id);
+        let others = catalog.topics().ids_from(self.next);
         let repeated: Vec<TopicId> = others
             .filter(|id| catalog.groups().group_of(id.bucket()) == group)
             .take(PROGRESS_TOPICS_REPEATED)

@@ -63,7 +63,7 @@ impl Schedulers {
             store.batcher.edit_batch(|batch| batch.delete_range(keys::DELAYS, from, to));
         }
         let (mut waiting, mut overdue_ms) = (0, 0);
-        for (log, _) in store.catalog.topics().iter_from(TopicId(0).delay_log()) {
+        for log in store.catalog.topics().ids_from(TopicId(0).delay_log()) {
             self.on_readable(store, log);
             waiting += self.waiting(store, log);
             let due_ms = self.running.get(&log).and_then(|scheduler| scheduler.progress.borrow().due_ms);

@@ -4,9 +4,9 @@
 //! lookup reads the IDs that have no row, and adds their rows. An ID always refers to the same batch (I3), so rows may
 //! overlap or be missing, and stores do not copy them.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
+use rustc_hash::FxHashMap;
 use trunkline_api::batch::header_timestamp_ms;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::READ_RESPONSE_BYTES_MAX;
@@ -25,7 +25,7 @@ use crate::state::StoreState;
 
 /// The incomplete last block of each topic that has had new messages since the store started.
 #[derive(Debug, Default)]
-pub(super) struct OpenBlocks(BTreeMap<TopicId, TimestampBlock>);
+pub(super) struct OpenBlocks(FxHashMap<TopicId, TimestampBlock>);
 
 impl OpenBlocks {
     /// Adds the messages that have become readable. If they are not cached, it starts a block after them.

@@ -126,7 +126,7 @@ impl Purger {
         let mut topics: BTreeSet<TopicId> = self.topics.union(&self.deferred_topics).copied().collect();
         topics.extend(self.in_flight.keys());
         // A deleted topic is scheduled only when every datacenter knows of its deletion.
-        topics.extend(store.catalog.topics().iter().filter(|(_, topic)| topic.deleted).map(|(id, _)| id));
+        topics.extend(store.catalog.topics().deleted());
         topics.into_iter().map(|topic| store.catalog.unpurged_messages(topic)).sum()
     }
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::registry::Registry;
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use trunkline_api::v1::TopicStats;
 use trunkline_cluster::metrics::{MetricWriter, collector};
@@ -38,6 +39,8 @@ struct Usage {
     /// The topic's name. Empty for a hidden topic.
     name: Arc<str>,
     retained: Volume,
+    /// The traffic since this entry was added.
+    total: Volume,
     /// The latest traffic, oldest first, with the time at which it was counted.
     window: VecDeque<(Instant, Volume)>,
 }
@@ -52,10 +55,10 @@ impl Usage {
     }
 }
 
-/// The traffic of a topic since the store started. It outlasts a partition that moves away, because a counter that falls
-/// looks like a restart.
+/// The part of a topic's usage that outlasts a partition that moves away, because a counter that falls looks like a restart.
 #[derive(Debug, Default)]
 struct Total {
+    /// The traffic of the partitions that have left the table.
     traffic: Volume,
     /// The number of the topic's partitions in the table.
     partitions: usize,
@@ -63,14 +66,15 @@ struct Total {
 
 #[derive(Debug, Default)]
 struct Table {
-    by_id: BTreeMap<TopicId, Usage>,
+    by_id: FxHashMap<TopicId, Usage>,
     totals: BTreeMap<Arc<str>, Total>,
 }
 
 impl Table {
     fn forget(&mut self, id: TopicId) {
-        let Some(Usage { name, .. }) = self.by_id.remove(&id) else { return };
+        let Some(Usage { name, total: traffic, .. }) = self.by_id.remove(&id) else { return };
         let total = self.totals.get_mut(&name).expect("each name has a total");
+        total.traffic += traffic;
         total.partitions -= 1;
         if total.partitions == 0 {
             self.totals.remove(&name);
@@ -111,9 +115,9 @@ impl TopicUsage {
             table.totals.entry(name.clone()).or_default().partitions += 1;
             table.by_id.insert(id, Usage { name, ..Usage::default() });
         }
-        table.totals.get_mut(name).expect("each name has a total").traffic += traffic;
         let usage = table.by_id.get_mut(&id).expect("it was inserted above");
         usage.retained = retained;
+        usage.total += traffic;
         while usage.window.front().is_some_and(|(at, _)| now.duration_since(*at) >= RATE_WINDOW) {
             usage.window.pop_front();
         }
@@ -155,6 +159,7 @@ impl TopicUsage {
                 ..Row::default()
             });
             row.retained += usage.retained;
+            row.total += usage.total;
             row.recent_bytes += usage.recent(now).bytes;
             row.has_first_partition |= id.partition() == Partition::FIRST;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use trunkline_api::admin_v1::{NodeReport, StoreStatus};
 use trunkline_ordering::store::BucketState;
-use trunkline_types::MutexExt as _;
+use trunkline_types::{MutexExt as _, TopicId};
 
 use crate::metrics::Metrics;
 use crate::recovery::catchup::CatchUp;
@@ -60,7 +60,7 @@ pub(crate) fn publish(
     let lacks_index = |group: &u16| is_copying(*group) || store.catalog.groups().event_index(*group) == 0;
     let (index_entries, index_entries_missing) = catch_up.index_progress();
     let mut status = StoreStatus {
-        topics: store.catalog.topics().iter().filter(|(id, _)| !id.is_hidden()).count() as u64,
+        topics: store.catalog.topics().ids_from(TopicId(0)).filter(|id| !id.is_hidden()).count() as u64,
         indexes_copying: groups().filter(|group| is_copying(*group)).count() as u64,
         indexes_missing: groups().filter(lacks_index).count() as u64,
         logs_incomplete: store.catalog.logs().incomplete_count(is_replica) as u64,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
+use rustc_hash::FxHashMap;
 use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
 
 use super::groups::GroupCount;
@@ -38,7 +39,7 @@ struct GroupLogs {
 pub struct LogCatalog {
     group_count: GroupCount,
     /// The logs that have not been forgotten.
-    logs: BTreeMap<LogNo, LogState>,
+    logs: FxHashMap<LogNo, LogState>,
     log_numbers: BTreeMap<LogId, LogNo>,
     groups: BTreeMap<u16, GroupLogs>,
     /// The logs that have been forgotten.
@@ -90,7 +91,7 @@ impl LogCatalog {
     /// Returns the [origin logs](crate#logs) whose state this store keeps in memory: all except those that are finished
     /// and that [`LogCatalog::forget`] has dropped.
     pub fn in_memory(&self) -> impl Iterator<Item = LogNo> + '_ {
-        self.logs.keys().copied()
+        self.log_numbers.values().copied()
     }
 
     /// Returns the logs of `bucket` whose state this store keeps in memory.
@@ -133,7 +134,7 @@ impl LogCatalog {
     /// Returns `false` if all messages of `topic` and of its delay log that this store has received have got an ID or were
     /// discarded. Messages whose topics are not in memory count for every topic of their bucket.
     pub fn may_have_unordered(&self, topic: TopicId) -> bool {
-        self.logs.values().filter(|log| log.log_id.bucket == topic.bucket()).any(|log| {
+        self.of_bucket(topic.bucket()).any(|log| {
             let (runs, end) = log.runs().slice(log.staged_end(), log.accepted_end(), usize::MAX);
             end < log.accepted_end() || runs.iter().any(|run| [topic, topic.delay_log()].contains(&run.topic))
         })
@@ -242,7 +243,7 @@ impl LogCatalog {
     pub(super) fn new(group_count: GroupCount) -> Self {
         Self {
             group_count,
-            logs: BTreeMap::new(),
+            logs: FxHashMap::default(),
             log_numbers: BTreeMap::new(),
             groups: BTreeMap::new(),
             closed: ClosedLogs::default(),
@@ -365,8 +366,7 @@ impl LogCatalog {
 
     /// Removes all traces of the logs of `buckets`. Their local numbers are not used again.
     pub(super) fn drop_buckets(&mut self, buckets: &BTreeSet<Bucket>, rows: &mut Vec<RowWrite>) {
-        let dropped: Vec<_> =
-            self.logs.extract_if(.., |_, log| buckets.contains(&log.log_id.bucket)).collect();
+        let dropped: Vec<_> = self.logs.extract_if(|_, log| buckets.contains(&log.log_id.bucket)).collect();
         for (no, log) in dropped {
             let group = self.group_count.group_of(log.log_id.bucket);
             self.log_numbers.remove(&log.log_id);

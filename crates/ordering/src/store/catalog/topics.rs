@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use rustc_hash::FxHashMap;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, MessageId, Partition, Sequence, TopicId};
 
@@ -19,7 +20,12 @@ use crate::store::topic::{Hold, IndexRun, TopicIndex, TransactionBounds, Waterma
 /// remembered.
 #[derive(Clone, Debug, Default)]
 pub struct TopicCatalog {
-    topics: BTreeMap<TopicId, TopicIndex>,
+    /// Each message needs about a dozen lookups. The boxes keep the table small enough for the CPU's cache.
+    topics: FxHashMap<TopicId, Box<TopicIndex>>,
+    /// The keys of `topics`, for scans in ID order.
+    ids: BTreeSet<TopicId>,
+    /// The keys of the deleted topics in `topics`.
+    deleted: BTreeSet<TopicId>,
     /// The partitions that are not deleted, by their topic's name.
     topic_names: BTreeMap<(String, Partition), TopicId>,
     /// Deleted topics that have been purged completely.
@@ -38,7 +44,7 @@ impl TopicCatalog {
     /// Returns the state of a topic. A deleted topic is still returned until its records have been removed from
     /// disk.
     pub fn get(&self, id: TopicId) -> Option<&TopicIndex> {
-        self.topics.get(&id)
+        self.topics.get(&id).map(|topic| &**topic)
     }
 
     /// Returns the ID of the existing topic with this name, if this store has its partition 0.
@@ -54,17 +60,22 @@ impl TopicCatalog {
 
     /// Returns all topics in ID order, including deleted ones whose records are still on disk.
     pub fn iter(&self) -> impl Iterator<Item = (TopicId, &TopicIndex)> + '_ {
-        self.topics.iter().map(|(&id, topic)| (id, topic))
+        self.ids.iter().map(|id| (*id, &*self.topics[id]))
     }
 
-    /// Returns the topics whose IDs are at least `id`, in ID order.
-    pub fn iter_from(&self, id: TopicId) -> impl Iterator<Item = (TopicId, &TopicIndex)> + '_ {
-        self.topics.range(id..).map(|(&id, topic)| (id, topic))
+    /// Returns the IDs of [`Self::iter`] that are at least `id`, in ascending order.
+    pub fn ids_from(&self, id: TopicId) -> impl Iterator<Item = TopicId> + '_ {
+        self.ids.range(id..).copied()
+    }
+
+    /// Returns the deleted topics whose records are still on disk.
+    pub fn deleted(&self) -> impl Iterator<Item = TopicId> + '_ {
+        self.deleted.iter().copied()
     }
 
     /// Returns `true` if this store has learned that the topic is deleted. Its messages may still be on disk.
     pub fn is_deleted(&self, id: TopicId) -> bool {
-        self.purged_topics.contains(&id) || self.topics.get(&id).is_some_and(|topic| topic.deleted)
+        self.purged_topics.contains(&id) || self.deleted.contains(&id)
     }
 
     /// Returns the deleted topics whose records have all been removed from disk.
@@ -77,7 +88,7 @@ impl TopicCatalog {
         self.purged_topics.contains(&id)
     }
 
-    /// Returns a number that grows whenever an event or an index copy sets the options of a topic.
+    /// Returns a number that grows whenever the options of a topic are set, or a topic is deleted or dropped.
     pub fn options_version(&self) -> u64 {
         self.options_version
     }
@@ -113,7 +124,8 @@ impl TopicCatalog {
         if !id.is_hidden() {
             self.topic_names.insert((name.clone(), id.partition()), id);
         }
-        let topic = self.topics.entry(id).or_insert(TopicIndex::new(name, options));
+        self.ids.insert(id);
+        let topic = self.topics.entry(id).or_insert(Box::new(TopicIndex::new(name, options)));
         rows.extend([RowWrite::Topic(id), RowWrite::Watermark(id)]);
         let first_id = topic.options().first_id();
         if first_id > MessageId::FIRST {
@@ -129,6 +141,8 @@ impl TopicCatalog {
     pub(super) fn stage_deleted(&mut self, id: TopicId, index: u64, rows: &mut Vec<RowWrite>) -> bool {
         let Some(topic) = self.topics.get_mut(&id).filter(|topic| !topic.deleted) else { return false };
         (topic.deleted, topic.deleted_at) = (true, index);
+        self.deleted.insert(id);
+        self.options_version += 1;
         let key = (topic.name.clone(), id.partition());
         if self.topic_names.get(&key) == Some(&id) {
             self.topic_names.remove(&key);
@@ -220,6 +234,11 @@ impl TopicCatalog {
             self.topic_names.remove(&key);
         }
         self.purged_topics.remove(&id);
+        if source.deleted_at > 0 {
+            self.deleted.insert(id);
+        } else {
+            self.deleted.remove(&id);
+        }
         self.options_version += 1;
         let topic = self.get_or_insert(id);
         topic.name = source.name;
@@ -236,7 +255,10 @@ impl TopicCatalog {
 
     /// Returns the topic. If its creation has not been seen, adds it without a name or options.
     fn get_or_insert(&mut self, id: TopicId) -> &mut TopicIndex {
-        self.topics.entry(id).or_insert_with(|| TopicIndex::new(String::new(), Vec::new()))
+        self.topics.entry(id).or_insert_with(|| {
+            self.ids.insert(id);
+            Box::new(TopicIndex::new(String::new(), Vec::new()))
+        })
     }
 }
 
@@ -342,7 +364,10 @@ impl TopicCatalog {
         self.topic_names.retain(|_, id| is_kept(id));
         self.purged_topics.retain(is_kept);
         self.index_late.retain(is_kept);
-        self.topics.extract_if(.., |id, _| !is_kept(id)).map(|(id, _)| id).collect()
+        self.deleted.retain(is_kept);
+        self.topics.retain(|id, _| is_kept(id));
+        self.options_version += 1;
+        self.ids.extract_if(.., |id| !is_kept(id)).collect()
     }
 
     /// Records that the topic's records below `purged_below` are deleted from disk. If `whole_topic` is set,
@@ -350,6 +375,8 @@ impl TopicCatalog {
     pub(super) fn record_purged(&mut self, id: TopicId, purged_below: MessageId, whole_topic: bool) {
         if whole_topic {
             self.topics.remove(&id);
+            self.ids.remove(&id);
+            self.deleted.remove(&id);
             self.purged_topics.insert(id);
         } else if let Some(topic) = self.topics.get_mut(&id) {
             topic.purged_below = purged_below;
@@ -368,7 +395,9 @@ impl TopicCatalog {
         if !deleted && !name.is_empty() {
             self.topic_names.insert((name, id.partition()), id);
         }
-        self.topics.insert(id, topic);
+        self.deleted.extend(deleted.then_some(id));
+        self.ids.insert(id);
+        self.topics.insert(id, Box::new(topic));
     }
 
     /// Restores a topic's latest compaction from disk at startup.
@@ -425,5 +454,25 @@ mod tests {
         assert_eq!((catalog.find("a.t"), Vec::from_iter(catalog.with_prefix("a."))), (None, vec![ids[1]]));
         assert!(catalog.stage_deleted(ids[1], 9, &mut rows));
         assert_eq!(catalog.with_prefix("a.").count(), 0);
+    }
+
+    #[test]
+    fn deleted_topic_is_listed_until_it_is_purged_or_dropped() {
+        let ids = [1, 2, 3].map(|bucket| TopicId::new(1, Bucket(bucket)));
+        let (mut catalog, mut rows) = (TopicCatalog::default(), Vec::new());
+        catalog.recover_watermark(ids[2], MessageId::FIRST, MessageId::FIRST);
+        catalog.recover_topic(ids[1], "b".to_owned(), Vec::new(), Some(4));
+        catalog.stage_created(ids[0], "a".to_owned(), Vec::new(), &mut rows);
+        let version = catalog.options_version();
+        catalog.stage_deleted(ids[0], 9, &mut rows);
+        assert!(catalog.options_version() > version);
+        assert_eq!(Vec::from_iter(catalog.iter().map(|(id, _)| id)), ids);
+        assert_eq!(Vec::from_iter(catalog.deleted()), ids[..2]);
+
+        catalog.record_purged(ids[0], MessageId::FIRST, true);
+        assert_eq!(catalog.drop_buckets(&BTreeSet::from([Bucket(2)])), [ids[1]]);
+        assert_eq!(Vec::from_iter(catalog.ids_from(TopicId(0))), [ids[2]]);
+        assert_eq!(catalog.deleted().count(), 0);
+        assert_eq!(ids.map(|id| catalog.is_deleted(id)), [true, false, false]);
     }
 }
