@@ -15,6 +15,7 @@ pub(crate) mod journal;
 pub(crate) mod keys;
 pub(crate) mod loader;
 pub(crate) mod log_batch;
+pub(crate) mod pairing;
 pub(crate) mod payloads;
 pub(crate) mod recent;
 pub(crate) mod recover;

@@ -13,6 +13,7 @@ use trunkline_ordering::store::{
     AcceptResult, Catalog, CatalogEffect, Dependency, IndexRun, LogNo, LogState, RowWrite, Run, StagedChange,
     TopicIndex, Writer,
 };
+use trunkline_ports::Batching;
 use trunkline_replication::{LogInfo, StoreView, Topology};
 use trunkline_types::{Bucket, BucketRole, Incarnation, LogId, MessageId, NodeId, Sequence, TopicId};
 
@@ -20,6 +21,7 @@ use self::waiting_pushes::WaitingPushes;
 use crate::disk::journal::JournaledStorage;
 use crate::disk::loader::Loader;
 use crate::disk::log_batch::LogBatch;
+use crate::disk::pairing::Origin;
 use crate::disk::recent::RecentBatches;
 use crate::disk::selection::Selection;
 use crate::disk::space::MessageSpace;
@@ -216,6 +218,13 @@ impl StoreState {
         self.mark_grown(log);
     }
 
+    /// Starts the write of new records that pushes wait for. While no push waits for its ID, a busy store may first wait a
+    /// quarter of an interval for records of the other origin.
+    pub(crate) fn expedite(&mut self, origin: Origin, batching: &Batching, now: Duration) {
+        let wait = if self.waiting_pushes.has_any(now) { Duration::ZERO } else { batching.interval() / 4 };
+        self.batcher.expedite_paired(origin, wait);
+    }
+
     /// Selects the readable messages from the ID `from` to the end of its batch, if they are in memory.
     pub(crate) fn select_cached(&self, topic: &TopicIndex, from: MessageId) -> Option<Selection<'_>> {
         let run = topic.find(from)?;
@@ -259,10 +268,8 @@ impl StoreState {
     /// primary, and orders its batches only after the records that it has. Until it has them, their pushes wait for their IDs.
     fn acknowledgeable_end(&self, log: &LogState) -> Sequence {
         let (topology, bucket) = (self.topology(), log.log_id.bucket);
-        let is_sibling =
-            |node: NodeId| node != self.me() && topology.is_local(node) && topology.is_replica(node, bucket);
-        if topology.replicas(bucket).any(|replica| is_sibling(replica.node)) {
-            log.stored_end(false, is_sibling)
+        if topology.siblings(bucket).next().is_some() {
+            log.stored_end(false, |node| topology.siblings(bucket).any(|sibling| sibling == node))
         } else {
             self.stored_end(log)
         }

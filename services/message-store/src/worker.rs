@@ -10,11 +10,12 @@
 mod roles;
 pub(crate) mod status;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use trunkline_cluster::Shutdown;
 use trunkline_ordering::store::{CatalogEffect, RowWrite, StagedChange};
 use trunkline_ports::{Batching, NodeContext, Resource};
@@ -113,12 +114,11 @@ impl Worker {
         let WorkerInit { options, shutdown, layout, wake, journal, .. } = init;
         let Recovered { catalog, incarnations, effects, copying, unsequenced, checkpoints, .. } =
             init.recovered;
-        let buckets = layout.topology.buckets().count();
         let cache_bytes = options.record_cache_bytes.as_usize();
         let mut store =
             StoreState::new(layout, catalog, effects, journal, space, cache_bytes, handle.contacts.clone());
         let mut worker = Self {
-            primary: Primary::new(rpc, shutdown.clone(), buckets),
+            primary: Primary::new(rpc, shutdown.clone(), store.topology()),
             replication: Replication::new(rpc, incarnations, options.catch_up_bytes.as_usize()),
             sequencer: Sequencer::new(rpc, checkpoints),
             readers: Readers::new(rpc, wake.clone()),
@@ -150,6 +150,10 @@ impl Worker {
     /// Runs the event loop until shutdown or a failed write.
     pub(crate) async fn run(mut self) {
         let mut inputs = Vec::with_capacity(INPUT_BATCH_MAX);
+        // Both outlast an iteration, because registering them takes locks that other tasks share.
+        let shutdown = self.shutdown.clone();
+        let mut stopped = pin!(shutdown.stopped());
+        let mut timer = pin!(sleep_until(self.next_second_at));
         self.publish();
         loop {
             // Run timers first, because under load the biased `select!` never reaches its timer branch.
@@ -163,10 +167,14 @@ impl Worker {
                 self.flush_timer.next(),
             ];
             let timers = [Some(self.next_second_at), self.next_fast_tick_at].into_iter().chain(waits);
-            let timer = timers.flatten().min().unwrap_or(self.next_second_at);
+            let due = timers.flatten().min().unwrap_or(self.next_second_at);
+            if timer.deadline() != due {
+                // `reset` would leave an earlier deadline in the runtime's timer, which then wakes the thread.
+                timer.set(sleep_until(due));
+            }
             tokio::select! {
                 biased;
-                () = self.shutdown.stopped() => return,
+                () = &mut stopped => return,
                 completion = self.store.batcher.next() => match completion {
                     Ok(completion) => self.on_written(completion),
                     Err(error) => {
@@ -192,7 +200,7 @@ impl Worker {
                     Ok(()) => self.on_map(),
                     Err(_) => return,
                 },
-                () = tokio::time::sleep_until(timer) => {}
+                () = &mut timer => {}
             }
         }
     }
@@ -385,8 +393,10 @@ impl Worker {
                 self.primary.on_foreign_writes(store, topics.iter().map(|(topic, _)| *topic));
                 topics.iter().for_each(|(topic, _)| self.readers.on_bounds_changed(store, *topic));
             }
-            StagedChange::OpenFrom { topic } | StagedChange::Trimmed { topic } => {
-                self.readers.on_bounds_changed(store, *topic)
+            StagedChange::OpenFrom { topic } => self.readers.on_bounds_changed(store, *topic),
+            StagedChange::Trimmed { topic } => {
+                self.readers.on_bounds_changed(store, *topic);
+                self.sizes.schedule(store, *topic);
             }
             StagedChange::EventIndex { .. } => {}
         }
@@ -405,6 +415,7 @@ impl Worker {
                     store.batcher.save_watermark(topic);
                     self.readers.on_readable(store, topic);
                     self.schedulers.on_readable(store, topic);
+                    self.sizes.schedule(store, topic);
                     store.forget_cold_runs(topic);
                     self.sequencer.topic_changed(store, topic);
                 }
@@ -447,7 +458,10 @@ impl Worker {
         store.evict();
         self.stats.set_waiting(self.primary.waiting());
         if self.next_fast_tick_at.is_none() && self.replication.needs_progress_check(store) {
-            self.next_fast_tick_at = Some(now + FAST_INTERVAL);
+            // On a busy store, the check shares the wake-up of the last tick before it is due.
+            let batching = &self.ctx.batching;
+            self.next_fast_tick_at =
+                Some(batching.flush_at(now + FAST_INTERVAL.saturating_sub(batching.interval())));
         }
     }
 

@@ -2,7 +2,7 @@
 //! file, a batch of records is a [`LogBatch`].
 //!
 //! Several batches can be in flight, and they complete in order. A failed write stops the process. Records that a
-//! `LOCAL` push may wait for are written immediately. Two kinds of writes linger so that they can share an fsync:
+//! `LOCAL` push may wait for are written immediately, or after a short [`Pairing`]. Two kinds of writes linger so that they can share an fsync:
 //! - Other records, but only while the store is busy. Those from another datacenter do not linger after a pause.
 //! - Index rows, because their content is already committed in Raft and no caller waits for them.
 
@@ -24,6 +24,7 @@ use trunkline_wire::internal::AppliedHash;
 use crate::disk::journal::{JournalRow, JournaledStorage};
 use crate::disk::keys::{self, PayloadNo, PeerProgress, RunsRow, SequenceRow};
 use crate::disk::log_batch::LogBatch;
+use crate::disk::pairing::{Origin, Pairing};
 use crate::disk::payloads::{self, PayloadRef};
 
 /// The maximum number of batches in flight. Further writes accumulate in the next batch.
@@ -123,6 +124,7 @@ pub(crate) struct WriteBatcher {
     open: OpenBatch,
     /// The writes of records that were received from another datacenter.
     remote_writes: FlushSchedule,
+    pairing: Pairing,
     /// Peer progress that has not been added to a batch yet.
     peer_progress: BTreeMap<NodeId, PeerProgress>,
     old_runs: BTreeMap<LogNo, OldRuns>,
@@ -138,6 +140,7 @@ impl WriteBatcher {
             storage,
             open: OpenBatch::default(),
             remote_writes: FlushSchedule::default(),
+            pairing: Pairing::default(),
             peer_progress: BTreeMap::new(),
             old_runs: BTreeMap::new(),
             sealed: VecDeque::new(),
@@ -201,6 +204,17 @@ impl WriteBatcher {
     /// Makes the open batch urgent if it contains records, because a push waits for them.
     pub(crate) fn expedite(&mut self) {
         self.open.urgent |= self.open.has_records;
+    }
+
+    /// Like [`Self::expedite`], but may wait up to `wait` for records of the other origin. See [`Pairing`].
+    pub(crate) fn expedite_paired(&mut self, origin: Origin, wait: Duration) {
+        let open = &mut self.open;
+        if open.has_records && !open.urgent && !wait.is_zero() && self.pairing.on_records(origin) {
+            let latest = Instant::now() + wait;
+            open.due = Some(open.due.map_or(latest, |due| due.min(latest)));
+        } else {
+            self.expedite();
+        }
     }
 
     /// Notes that records from another datacenter were added. Makes the open batch urgent if they follow a pause, because
@@ -465,6 +479,7 @@ impl WriteBatcher {
         if self.open.is_empty() {
             return;
         }
+        self.pairing.on_sealed();
         if self.open.has_remote_records {
             self.remote_writes.record_flush(Instant::now());
         }
@@ -504,6 +519,7 @@ impl WriteBatcher {
         }
         let result = self.writes.next().await.expect("a write is in flight");
         let completion = self.in_flight.pop_front().expect("every write has a completion");
+        self.pairing.on_written();
         result.map(|()| completion)
     }
 }

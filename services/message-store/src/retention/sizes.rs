@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
+use rustc_hash::FxHashMap;
 use trunkline_api::v1::TopicStats;
 use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
 use trunkline_types::access::AccessPolicy;
@@ -135,7 +136,11 @@ impl TopicSize {
 /// The measured sizes of all topics.
 #[derive(Debug)]
 pub(crate) struct TopicSizes {
-    topics: BTreeMap<TopicId, TopicSize>,
+    topics: FxHashMap<TopicId, TopicSize>,
+    /// The topics that may have changed, each with the value of `seconds` at which it is updated.
+    scheduled: BTreeSet<(u64, TopicId)>,
+    /// The catalog's version of the options when all topics were last checked.
+    checked_version: Option<u64>,
     /// The topics without a limit that wait for their turn to read.
     queued: VecDeque<TopicId>,
     /// The topics without a limit whose read is in flight.
@@ -151,9 +156,10 @@ impl TopicSizes {
     pub(crate) fn new(store: &mut StoreState, usage: TopicUsage) -> Self {
         let recovered = store.catalog.topics().iter();
         let topics = recovered.map(|(id, topic)| (id, TopicSize::new(false, topic.next_id()))).collect();
-        let (queued, reading, unsaved) = Default::default();
-        let mut sizes = Self { topics, queued, reading, unsaved, seconds: 0, usage };
-        for id in Vec::from_iter(sizes.topics.keys().copied()) {
+        let (scheduled, queued, reading, unsaved) = Default::default();
+        let mut sizes =
+            Self { topics, scheduled, checked_version: None, queued, reading, unsaved, seconds: 0, usage };
+        for id in Vec::from_iter(store.catalog.topics().ids_from(TopicId(0))) {
             sizes.update(store, id);
         }
         sizes
@@ -223,7 +229,8 @@ impl TopicSizes {
     /// Returns the size of the readable messages and the largest topic of each bucket that has topics.
     pub(crate) fn by_bucket(&self, store: &StoreState) -> BTreeMap<Bucket, BucketSize> {
         let mut buckets = BTreeMap::new();
-        for (id, state) in &self.topics {
+        for id in store.catalog.topics().ids_from(TopicId(0)) {
+            let Some(state) = self.topics.get(&id) else { continue };
             let empty = || BucketSize { bucket: id.bucket().0.into(), ..BucketSize::default() };
             let size = buckets.entry(id.bucket()).or_insert_with(empty);
             size.bytes += state.retained_bytes;
@@ -241,17 +248,39 @@ impl TopicSizes {
         self.usage.forget(topic);
     }
 
+    /// Schedules an update of a topic whose readable messages may have changed.
+    pub(crate) fn schedule(&mut self, store: &StoreState, id: TopicId) {
+        let has_limit = store.catalog.topic(id).is_some_and(|topic| limit(topic) > 0);
+        let turns = if has_limit {
+            1
+        } else {
+            (self.topics.len() as u64).div_ceil(TOPICS_PER_TURN).clamp(1, TURNS_MAX)
+        };
+        let wait = (id.0 % turns + turns - self.seconds % turns) % turns;
+        self.scheduled.insert((self.seconds + wait, id));
+    }
+
     /// Tracks changed limits and counts newly readable messages. Called once a second.
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
-        let turns = (self.topics.len() as u64).div_ceil(TOPICS_PER_TURN).clamp(1, TURNS_MAX);
-        let changed = store.catalog.topics().iter().filter(|(id, topic)| {
-            (id.0 % turns == self.seconds % turns || limit(topic) > 0) && self.needs_update(*id, topic)
-        });
-        // A discarded record leaves the uncounted bytes without changing its topic.
-        for id in BTreeSet::from_iter(changed.map(|(id, _)| id).chain(store.uncounted.topics())) {
-            self.update(store, id);
+        let version = store.catalog.topics().options_version();
+        if self.checked_version.replace(version) != Some(version) {
+            for (id, topic) in store.catalog.topics().iter() {
+                if self.needs_update(id, topic) {
+                    self.schedule(store, id);
+                }
+            }
         }
         self.seconds += 1;
+        let later = self.scheduled.split_off(&(self.seconds, TopicId(0)));
+        for (_, id) in std::mem::replace(&mut self.scheduled, later) {
+            if store.catalog.topic(id).is_some_and(|topic| self.needs_update(id, topic)) {
+                self.update(store, id);
+            }
+        }
+        // A discarded record leaves the uncounted bytes without changing its topic.
+        for id in store.uncounted.topics() {
+            self.update(store, id);
+        }
         if self.seconds.is_multiple_of(SAVE_EVERY) {
             self.save(&mut store.batcher);
         }
@@ -337,6 +366,7 @@ impl TopicSizes {
             self.usage.record(id, &topic.name, retained, std::mem::take(&mut state.traffic));
             self.unsaved.insert(id);
         }
+        let is_current = state.is_current(topic);
         if state.is_loaded && state.sizes.next() >= state.ids.end {
             store.forget_counted(id);
         }
@@ -349,6 +379,9 @@ impl TopicSizes {
             state.is_reading = true;
             self.queued.push_back(id);
             self.start_queued_reads(store);
+        }
+        if !is_current {
+            self.schedule(store, id);
         }
         if id.is_compacted_log() {
             self.update(store, id.base());

@@ -2,14 +2,17 @@
 //! sends a result at each ack level that they reach.
 
 mod delays;
+mod foreign_writes;
+mod open_streams;
 mod origin_logs;
 mod recent_digests;
+mod spans;
 mod stopped;
 pub(crate) mod stream;
 mod survey;
 mod wan_linger;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -28,22 +31,25 @@ use trunkline_types::limits::{DEADLINE_MAX, STRANDED_AFTER};
 use trunkline_types::{Bucket, IntervalSet, Lane, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
-    Accepted, AppendResponse, AppendResult, Barrier, Conflict, Duplicate, Everywhere, Ordered, Stored,
-    StoredBatch, TaggedBatch, append_result,
+    Accepted, AppendResponse, Barrier, Conflict, Duplicate, Everywhere, Ordered, Stored, StoredBatch,
+    TaggedBatch, append_result,
 };
 
 use self::delays::Delays;
+use self::foreign_writes::ForeignWrites;
+use self::open_streams::{OpenStreams, PushId};
 use self::origin_logs::{Destination, OriginLogs};
 use self::recent_digests::{Comparison, RecentDigests};
-use self::stopped::{Flow, StoppedFlows, producer_flow};
+use self::spans::PushSpans;
+use self::stopped::{Flow, producer_flow};
 use self::survey::Surveys;
 use self::wan_linger::WanLinger;
 use crate::convert;
 use crate::disk::log_batch::LogBatch;
+use crate::disk::pairing::Origin;
 use crate::error::StoreError;
 use crate::layout::Layout;
 use crate::mailbox::input::{AppendFrame, AppendInput};
-use crate::mailbox::stream_queue::StreamTx;
 use crate::metrics::Metrics;
 use crate::rpc_context::RpcContext;
 use crate::rpc_context::diverged::DivergedGroups;
@@ -55,27 +61,6 @@ use crate::write::log_ends::{self, LogEnds};
 const SIBLING_LATE_FOR: Duration = Duration::from_secs(1);
 /// The maximum number of batches waiting for a result. Further ones are rejected.
 const WAITING_MAX: usize = 1 << 18;
-/// The maximum number of unsent results per stream. A stream that exceeds it is closed.
-const UNSENT_RESULTS_MAX: usize = 1 << 17;
-
-/// Identifies a push (one batch or barrier) by its stream ID and its first tag in that stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct PushId {
-    stream: u64,
-    tag: u64,
-}
-
-#[derive(Debug)]
-struct AppendStream {
-    tx: StreamTx<AppendResponse>,
-    results: Vec<AppendResult>,
-    /// For each bucket, the highest `push_stream` of which a record was rejected because this store was not a replica.
-    /// Later records of that client stream would overtake the rejected one (I8).
-    rejected: BTreeMap<Bucket, u64>,
-    stopped: StoppedFlows,
-    /// When the last message arrived. `None` until the caller has shown that it sends heartbeats.
-    contact_at: Option<Duration>,
-}
 
 /// The primary's origin logs and the pushes that are waiting for results.
 #[derive(Debug)]
@@ -91,13 +76,9 @@ pub(crate) struct Primary {
     conditional: ConditionalAppends<PushId, (u64, Flow)>,
     foreign: ForeignWrites,
     recent: RecentDigests,
-    streams: BTreeMap<u64, AppendStream>,
-    /// The highest ID of a stream that was closed when records were withheld. The queued batches of such a stream are dropped.
-    failed_through: u64,
-    /// Streams that have unsent results, or lack the count of foreign writes.
-    streams_with_results: BTreeSet<u64>,
+    streams: OpenStreams,
     waiting: usize,
-    spans: PushSpans<PushId>,
+    spans: PushSpans,
     delays: Delays,
     wan_linger: WanLinger,
     /// Until when `LOCAL` pushes count as waiting for their IDs, because an ID has come before the sibling's copy.
@@ -105,13 +86,13 @@ pub(crate) struct Primary {
 }
 
 impl Primary {
-    pub(crate) fn new(rpc: &RpcContext, shutdown: Shutdown, buckets: usize) -> Self {
+    pub(crate) fn new(rpc: &RpcContext, shutdown: Shutdown, topology: &Topology) -> Self {
         let RpcContext { ctx, handle, diverged, metrics, .. } = rpc.clone();
         Self {
             wan_linger: WanLinger::new(&ctx.batching),
             sibling_late_until: Duration::ZERO,
-            logs: OriginLogs::new(ctx.clone(), buckets),
-            surveys: Surveys::new(ctx.clone(), handle),
+            logs: OriginLogs::new(ctx.clone(), topology.buckets().count()),
+            surveys: Surveys::new(ctx.clone(), handle, topology),
             ctx,
             shutdown,
             diverged,
@@ -120,11 +101,9 @@ impl Primary {
             conditional: ConditionalAppends::default(),
             foreign: ForeignWrites::default(),
             recent: RecentDigests::new(),
-            streams: BTreeMap::new(),
-            failed_through: 0,
-            streams_with_results: BTreeSet::new(),
+            streams: OpenStreams::default(),
             waiting: 0,
-            spans: PushSpans::new(),
+            spans: PushSpans::default(),
             delays: Delays::default(),
         }
     }
@@ -136,27 +115,10 @@ impl Primary {
         input: AppendInput,
     ) {
         match input {
-            AppendInput::Opened { stream, tx } => {
-                let (rejected, stopped) = (BTreeMap::new(), StoppedFlows::default());
-                self.streams.insert(
-                    stream,
-                    AppendStream { tx, results: Vec::new(), rejected, stopped, contact_at: None },
-                );
-                if self.foreign.count() > 0 {
-                    self.streams_with_results.insert(stream);
-                }
-            }
-            AppendInput::Heartbeat { stream } => {
-                if let Some(open) = self.streams.get_mut(&stream) {
-                    open.contact_at = Some(store.now());
-                }
-            }
+            AppendInput::Opened { stream, tx } => self.streams.open(stream, tx, self.foreign.count()),
+            AppendInput::Heartbeat { stream } => self.streams.on_heartbeat(stream, store.now()),
             AppendInput::Append(frame) => {
-                if let Some(at) =
-                    self.streams.get_mut(&frame.stream).and_then(|open| open.contact_at.as_mut())
-                {
-                    *at = store.now();
-                }
+                self.streams.on_frame(frame.stream, store.now());
                 if let Some(frame) = self.surveys.admit(store, frame) {
                     self.append(store, payloads, frame);
                 }
@@ -194,22 +156,16 @@ impl Primary {
         // A push server that has fallen silent while it waits has failed its pushes, although its stream is still open here.
         let silent_before = store.now().saturating_sub(self.ctx.process.failure_timeout());
         for push in self.appends.values().flat_map(PendingAppends::pushes) {
-            let contact_at = self.streams.get(&push.stream).and_then(|open| open.contact_at);
-            if contact_at.is_some_and(|at| at < silent_before) {
-                self.streams.remove(&push.stream);
-            }
+            self.streams.close_if_silent(push.stream, silent_before);
         }
         self.expire_pushes(store.now());
         // A sibling that has stayed connected has received the records, even if it has not acknowledged them yet.
         let is_alone = |topology: &Topology, bucket: Bucket| {
-            let siblings = topology.replicas(bucket).map(|replica| replica.node);
-            let mut siblings = siblings.filter(|&other| other != topology.me() && topology.is_local(other));
-            siblings.all(|sibling| sibling == node || self.surveys.is_absent(sibling))
+            topology.siblings(bucket).all(|sibling| sibling == node || self.surveys.is_absent(sibling))
         };
         if self.logs.withhold_failed(store, is_alone) {
             // Pushes that still wait can be among those records, and their streams must not continue behind the gap.
-            self.failed_through = self.streams.keys().copied().fold(self.failed_through, u64::max);
-            self.streams.clear();
+            self.streams.fail_all();
             self.expire_pushes(store.now());
         }
     }
@@ -244,7 +200,7 @@ impl Primary {
 
     fn append(&mut self, store: &mut StoreState, payloads: &mut LargePayloads, frame: AppendFrame) {
         let AppendFrame { stream, batches, permit } = frame;
-        if stream <= self.failed_through && !self.streams.contains_key(&stream) {
+        if self.streams.has_failed(stream) {
             return;
         }
         let now = store.now();
@@ -262,12 +218,12 @@ impl Primary {
             let (flow, of_producer) = (Flow::of(&append), producer_flow(&append));
             let at_overload = Flow::at_overload(&append);
             if let Err(rejection) = self.append_one(store, payloads, push, append, span.as_ref(), now) {
-                if let Some(open) = self.streams.get_mut(&stream) {
-                    if !open.stopped.record_producer(of_producer, &rejection) {
-                        open.stopped.record(if rejection.is_lack_of_room() { at_overload } else { flow });
+                if let Some(stopped) = self.streams.stopped(stream) {
+                    if !stopped.record_producer(of_producer, &rejection) {
+                        stopped.record(if rejection.is_lack_of_room() { at_overload } else { flow });
                     }
-                    if open.stopped.is_full() {
-                        self.streams.remove(&stream);
+                    if stopped.is_full() {
+                        self.streams.close(stream);
                     }
                 }
                 self.metrics.rejected.inc_by(count);
@@ -275,10 +231,14 @@ impl Primary {
                 if let Some(span) = &span {
                     span.fail(&error);
                 }
-                self.queue_result(push, 0..count, append_result::Kind::Rejected(status::to_message(&error)));
+                self.streams.queue_result(
+                    push,
+                    0..count,
+                    append_result::Kind::Rejected(status::to_message(&error)),
+                );
             }
         }
-        store.batcher.expedite();
+        store.expedite(Origin::ThisStore, &self.ctx.batching, now);
         store.batcher.hold_permit(permit);
     }
 
@@ -304,7 +264,7 @@ impl Primary {
             if expires_ms.is_some() { Flow::at_overload(&append) } else { Flow::of_conditional(&append) };
         let mut stored = append.batch.take().ok_or(StoreError::Invalid("batch", "is missing"))?;
         let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));
-        self.check_push_stream(store, push.stream, topic.bucket(), append.push_stream)?;
+        self.streams.check_push_stream(&store.layout, push.stream, topic.bucket(), append.push_stream)?;
         self.admit(store, topic)?;
         let is_transactional = stored.transaction().is_some();
         check_condition(&append, is_transactional)?;
@@ -315,8 +275,8 @@ impl Primary {
         let destination = self.logs.destination(store, &stored, append.upload > 0, now);
         if append.conditional {
             if self.foreign.has_one_after(topic, append.foreign_writes) {
-                self.stop_flows(Vec::from_iter(flow.map(|flow| (push.stream, flow))));
-                self.queue_result(push, 0..count, conflict(latest_writer(&store.catalog, topic)));
+                self.streams.stop_flows(Vec::from_iter(flow.map(|flow| (push.stream, flow))));
+                self.streams.queue_result(push, 0..count, conflict(latest_writer(&store.catalog, topic)));
                 return Ok(());
             }
             stored.seen_below = self.prepare_conditional(store, push.stream, topic, &destination, flow)?.0;
@@ -333,7 +293,7 @@ impl Primary {
         if comparison == Some(Comparison::Reuse) {
             // The producer can continue with other numbers, so its flow does not stop.
             let error = status::to_message(&status::sequence_reused());
-            self.queue_result(push, 0..count, append_result::Kind::Rejected(error));
+            self.streams.queue_result(push, 0..count, append_result::Kind::Rejected(error));
             return Ok(());
         }
         let (log, first, duplicates) =
@@ -347,7 +307,7 @@ impl Primary {
         self.metrics.appended.inc_by(count);
         let Some(level) = level else {
             span.inspect(|span| span.event("accepted"));
-            self.queue_result(push, 0..count, append_result::Kind::Accepted(Accepted {}));
+            self.streams.queue_result(push, 0..count, append_result::Kind::Accepted(Accepted {}));
             return Ok(());
         };
         let deadline = deadline(now, append.timeout_ms);
@@ -366,9 +326,9 @@ impl Primary {
         for &prefix in &append.acknowledged {
             self.logs.on_acknowledged(prefix.try_into()?);
         }
-        if let Some(open) = self.streams.get_mut(&stream) {
-            open.stopped.check(Flow::at_overload(append))?;
-            open.stopped.check_producer(producer_flow(append))?;
+        if let Some(stopped) = self.streams.stopped(stream) {
+            stopped.check(Flow::at_overload(append))?;
+            stopped.check_producer(producer_flow(append))?;
         }
         Ok(())
     }
@@ -385,18 +345,9 @@ impl Primary {
     ) -> Result<MessageId, StoreError> {
         let log = self.logs.log(store, destination);
         let (seen_below, stopped) = self.conditional.prepare(&store.catalog, topic, log);
-        self.stop_flows(stopped);
-        self.streams.get(&stream).ok_or(StoreError::SlowCaller)?.stopped.check(flow)?;
+        self.streams.stop_flows(stopped);
+        self.streams.stopped(stream).ok_or(StoreError::SlowCaller)?.check(flow)?;
         Ok(seen_below)
-    }
-
-    /// Rejects the further batches of these flows, each of which comes with its Append stream.
-    fn stop_flows(&mut self, flows: Vec<(u64, Flow)>) {
-        for (stream, flow) in flows {
-            if let Some(open) = self.streams.get_mut(&stream) {
-                open.stopped.stop(flow);
-            }
-        }
     }
 
     /// Appends a batch with these `runs` to one of its bucket's current logs. `upload` is as in [`TaggedBatch`]. Returns the log,
@@ -466,7 +417,9 @@ impl Primary {
                 let (end, deadline) = (state.accepted_end(), deadline(store.now(), timeout_ms));
                 self.wait_for(log, end - 1..end, push, level, deadline, &IntervalSet::new());
             }
-            _ => self.queue_result(push, 0..1, append_result::Kind::Ordered(Ordered { message_id: 0 })),
+            _ => {
+                self.streams.queue_result(push, 0..1, append_result::Kind::Ordered(Ordered { message_id: 0 }))
+            }
         }
         Ok(())
     }
@@ -485,29 +438,6 @@ impl Primary {
         let before = appends.len();
         appends.push(seqs, push, level, deadline, duplicates);
         self.waiting += appends.len() - before;
-    }
-
-    /// Checks that this store has been a replica of `bucket` for all earlier records of a client stream.
-    fn check_push_stream(
-        &mut self,
-        store: &StoreState,
-        stream: u64,
-        bucket: Bucket,
-        push_stream: u64,
-    ) -> Result<(), StoreError> {
-        if push_stream == 0 {
-            return Ok(());
-        }
-        // The rejections of a closed stream are forgotten, and its results are not sent.
-        let rejected = &mut self.streams.get_mut(&stream).ok_or(StoreError::SlowCaller)?.rejected;
-        if !store.layout.is_replica(bucket) {
-            let highest = rejected.entry(bucket).or_default();
-            *highest = push_stream.max(*highest);
-        }
-        if rejected.get(&bucket).is_some_and(|highest| push_stream <= *highest) {
-            return Err(StoreError::NotReplica);
-        }
-        Ok(())
     }
 
     /// Checks that a batch of this topic may be appended. An unknown topic is allowed, because its order
@@ -563,7 +493,7 @@ impl Primary {
     ) {
         let ConflictResults { stopped, conflicts } =
             self.conditional.ordered(&mut store.catalog, log, from, runs);
-        self.stop_flows(stopped);
+        self.streams.stop_flows(stopped);
         if store.catalog.logs().get(log).is_none_or(|log| log.log_id.node != self.ctx.identity.node) {
             self.on_foreign_writes(store, runs.iter().filter(|run| !run.is_discarded()).map(|run| run.topic));
         }
@@ -584,7 +514,7 @@ impl Primary {
             }
         }
         if self.foreign.count() > before {
-            self.streams_with_results.extend(self.streams.keys());
+            self.streams.notify_all();
         }
     }
 
@@ -619,7 +549,7 @@ impl Primary {
                     append_result::Kind::Everywhere(Everywhere { datacenters })
                 }
             };
-            self.queue_result(result.push, result.offsets, kind);
+            self.streams.queue_result(result.push, result.offsets, kind);
         }
     }
 
@@ -642,26 +572,13 @@ impl Primary {
     /// Measures the delays, and sends the queued results. Drops streams that are closed or too far behind.
     pub(crate) fn flush(&mut self, store: &StoreState, wan_delay: Duration) {
         self.delays.measure(store, wan_delay, &self.ctx.load);
-        let (streams, foreign_writes) = (&mut self.streams, self.foreign.count());
-        self.streams_with_results.retain(|id| {
-            let Some(stream) = streams.get_mut(id) else { return false };
-            if stream.tx.is_closed() || stream.results.len() > UNSENT_RESULTS_MAX {
-                streams.remove(id);
-                return false;
-            }
-            if !stream.tx.has_capacity() {
-                return true;
-            }
-            let results = std::mem::take(&mut stream.results);
-            stream.tx.send(AppendResponse { results, foreign_writes, ..AppendResponse::default() });
-            false
-        });
+        self.streams.flush(self.foreign.count());
     }
 
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
         self.logs.each_second(store);
         let stopped = self.conditional.drop_missed(&mut store.catalog);
-        self.stop_flows(stopped);
+        self.streams.stop_flows(stopped);
         self.expire_pushes(store.now());
         self.report_missing_datacenters(store);
     }
@@ -679,43 +596,26 @@ impl Primary {
         }
         let here = store.topology().local_datacenter();
         for (id, (_, log, end)) in oldest {
-            let Some(stream) = self.streams.get_mut(&id) else { continue };
             let missing_datacenters = (0..store.layout.datacenters)
                 .filter(|datacenter| store.catalog.log(log).datacenter_end(*datacenter, here) < end)
                 .map(|datacenter| store.layout.datacenter_name(datacenter).to_owned())
                 .collect();
-            if stream.tx.has_capacity() {
-                stream.tx.send(AppendResponse { missing_datacenters, ..AppendResponse::default() });
-            }
+            self.streams.try_send(id, AppendResponse { missing_datacenters, ..AppendResponse::default() });
         }
     }
 
     /// Drops pushes that have timed out or whose stream has closed.
     fn expire_pushes(&mut self, now: Duration) {
-        self.streams.retain(|_, stream| !stream.tx.is_closed());
+        self.streams.remove_closed();
         let streams = &self.streams;
         for (&log, appends) in &mut self.appends {
-            if let Some(end) = appends.expire(now, |push| !streams.contains_key(&push.stream)) {
+            if let Some(end) = appends.expire(now, |push| !streams.is_open(push.stream)) {
                 self.logs.on_push_failed(log, end);
             }
         }
-        self.spans.expire(now, |push| !streams.contains_key(&push.stream));
+        self.spans.expire(now, |push| !streams.is_open(push.stream));
         self.appends.retain(|_, appends| !appends.is_empty());
         self.waiting = self.appends.values().map(PendingAppends::len).sum();
-    }
-
-    /// Queues one result for the records at `offsets` of a push.
-    fn queue_result(&mut self, push: PushId, offsets: Range<u64>, kind: append_result::Kind) {
-        if let Some(stream) = self.streams.get_mut(&push.stream) {
-            let count =
-                u32::try_from(offsets.end - offsets.start).expect("a batch counts its records in 32 bits");
-            stream.results.push(AppendResult {
-                tag: push.tag.wrapping_add(offsets.start),
-                count,
-                kind: Some(kind),
-            });
-            self.streams_with_results.insert(push.stream);
-        }
     }
 
     /// Applies `step` to the pushes waiting for one log, and returns the results that it produces.
@@ -800,93 +700,6 @@ fn deadline(now: Duration, timeout_ms: u32) -> Duration {
     match timeout_ms {
         0 => now + DEADLINE_MAX,
         ms => now + Duration::from_millis(ms.into()).min(DEADLINE_MAX),
-    }
-}
-
-/// Detects conflicts of the writes that were in transit to this store (I13), for example in its socket while it was paused.
-///
-/// `seen_below` would cover a later write that the store learns of before it reads such a batch. The store therefore
-/// numbers the writes of other stores, and each batch names the last number that its push server had received.
-#[derive(Debug, Default)]
-struct ForeignWrites {
-    count: u64,
-    /// The number of the last one in each partition.
-    last: BTreeMap<TopicId, u64>,
-}
-
-impl ForeignWrites {
-    fn count(&self) -> u64 {
-        self.count
-    }
-
-    fn add(&mut self, topic: TopicId) {
-        self.count += 1;
-        self.last.insert(topic, self.count);
-    }
-
-    /// Returns whether `topic` has had a write since the count was `known`.
-    fn has_one_after(&self, topic: TopicId, known: u64) -> bool {
-        self.last.get(&topic).is_some_and(|last| *last > known)
-    }
-
-    fn forget(&mut self, topic: TopicId) {
-        self.last.remove(&topic);
-    }
-}
-
-#[derive(Debug)]
-struct OpenSpan {
-    span: Span,
-    level: AppendStage,
-    deadline: Duration,
-    /// The number of records that have not had their final result.
-    unfinished: u64,
-}
-
-/// The spans of pushes that still wait for their final result, by push. Empty while tracing is off.
-#[derive(Debug)]
-struct PushSpans<P> {
-    waiting: BTreeMap<P, OpenSpan>,
-}
-
-impl<P: Ord> PushSpans<P> {
-    fn new() -> Self {
-        Self { waiting: BTreeMap::new() }
-    }
-
-    /// Keeps `span` open until the push's `count` records reach `level`, or `deadline` passes.
-    fn begin(&mut self, push: P, count: u64, span: Span, level: AppendStage, deadline: Duration) {
-        self.waiting.insert(push, OpenSpan { span, level, deadline, unfinished: count });
-    }
-
-    /// Adds a result to the push's span as an event. The final result ends the span.
-    fn on_result(&mut self, result: &AppendUpdate<P>) {
-        let Some(waiting) = self.waiting.get_mut(&result.push) else { return };
-        let (level, event) = match result.progress {
-            AppendProgress::Stored { .. } => (AppendStage::Stored, "stored"),
-            AppendProgress::Ordered(_) => (AppendStage::Ordered, "ordered"),
-            AppendProgress::Everywhere => (AppendStage::Everywhere, "everywhere"),
-            AppendProgress::Duplicate => (AppendStage::Everywhere, "duplicate"),
-            AppendProgress::Conflict { .. } => (AppendStage::Everywhere, "conflict"),
-        };
-        waiting.span.event(event);
-        if level >= waiting.level {
-            waiting.unfinished = waiting.unfinished.saturating_sub(result.offsets.end - result.offsets.start);
-        }
-        if waiting.unfinished == 0 {
-            self.waiting.remove(&result.push);
-        }
-    }
-
-    /// Fails the spans of pushes that have timed out or whose stream has closed.
-    fn expire(&mut self, now: Duration, is_closed: impl Fn(&P) -> bool) {
-        self.waiting.retain(|push, waiting| {
-            let is_waiting = waiting.deadline > now && !is_closed(push);
-            if !is_waiting {
-                waiting.span.fail(&status::cancelled());
-            }
-            is_waiting
-        });
     }
 }
 

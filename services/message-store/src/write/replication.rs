@@ -36,6 +36,7 @@ use crate::convert;
 use crate::disk::keys::PeerProgress;
 use crate::disk::loader::{FollowerRead, LoadPurpose};
 use crate::disk::log_batch::LogBatch;
+use crate::disk::pairing::Origin;
 use crate::disk::recent::RecentBatches;
 use crate::disk::rows::OrderedRuns;
 use crate::mailbox::WorkerHandle;
@@ -900,7 +901,7 @@ impl Replication {
         let accepted = store.catalog.log(log).accepted_end() - before;
         self.metrics.replicated_in.inc_by(accepted);
         if node == name.node && self.follower.is_awaited(store.topology(), name) {
-            store.batcher.expedite();
+            store.expedite(Origin::OtherStore, &self.ctx.batching, now);
         } else if accepted > 0 && !store.topology().is_local(node) {
             let factor = if store.waiting_pushes.has_any(now) { 1 } else { Batching::BACKGROUND_FACTOR };
             store.batcher.on_remote_records(&self.ctx.batching.slower(factor));

@@ -53,7 +53,7 @@ struct Silence(Mutex<Instant>);
 
 impl Silence {
     /// Fails if the store was paused for the failure timeout. The push server has then failed the batches that are still in the
-    /// socket, and has continued through another store (I13).
+    /// socket, and has continued through another store (I13). A pause of any length thus costs one new stream per push server.
     fn check(&self) -> Result<(), StoreError> {
         if self.0.locked().elapsed() < failure_timeout() { Ok(()) } else { Err(StoreError::Paused) }
     }

@@ -8,6 +8,9 @@
 //! | it has started, the placement has changed, or a local store has returned | the local stores | once |
 //! | a local store has failed, which may have sent a record only to another datacenter | all stores | once |
 //! | more than two local stores hold the bucket, as with a third replica or during a resize | those stores | for all appends |
+//!
+//! A slow peer cannot multiply this work. One survey runs at a time, and serves all appends that are waiting. A peer causes
+//! one when it falls silent, which takes more than a heartbeat interval, and one when it returns.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -64,6 +67,8 @@ pub(super) struct Surveys {
     handle: WorkerHandle,
     /// The local peers that were out of reach when the last survey of all buckets began. `None` if a new one is needed.
     absent_at_last: Option<Vec<NodeId>>,
+    /// The buckets that more than two local stores hold. Normally there are none.
+    crowded: BTreeSet<Bucket>,
     /// The local peers from which this store is replicating.
     sources: BTreeSet<NodeId>,
     /// The peers that have failed to respond. Appends do not wait for them again while they are silent.
@@ -74,15 +79,17 @@ pub(super) struct Surveys {
 }
 
 impl Surveys {
-    pub(super) fn new(ctx: NodeContext, handle: WorkerHandle) -> Self {
+    pub(super) fn new(ctx: NodeContext, handle: WorkerHandle, topology: &Topology) -> Self {
         let (sources, unresponsive, waiting) = Default::default();
-        Self { ctx, handle, absent_at_last: None, sources, unresponsive, waiting, running: None }
+        let crowded = crowded_buckets(topology);
+        Self { ctx, handle, absent_at_last: None, crowded, sources, unresponsive, waiting, running: None }
     }
 
     pub(super) fn on_layout_changed(&mut self, store: &StoreState, before: &Topology) {
         if !store.topology().has_same_holders(before) {
             self.absent_at_last = None;
         }
+        self.crowded = crowded_buckets(store.topology());
     }
 
     /// Notes that the replication stream from the store `node` has opened or ended.
@@ -129,7 +136,9 @@ impl Surveys {
         if !store.layout.map.features.allows_version_2() {
             return false;
         }
-        let plan = self.plan_for_all(store).unwrap_or_else(|| self.plan_for_frames(store));
+        let Some(plan) = self.plan_for_all(store).or_else(|| self.plan_for_frames(store)) else {
+            return false;
+        };
         if plan.peers.is_empty() && plan.remote.is_empty() {
             return false;
         }
@@ -146,6 +155,7 @@ impl Surveys {
     fn plan_for_all(&mut self, store: &StoreState) -> Option<Plan> {
         let (all, contacts) = (store.topology().peers(), &self.handle.contacts);
         let local = all.iter().filter(|peer| peer.is_local).map(|peer| peer.node);
+        // No event marks the time at which a peer falls silent. The list is normally empty, and then allocates nothing.
         let absent: Vec<NodeId> = local.filter(|&node| self.is_absent(node)).collect();
         if self.absent_at_last.as_ref() == Some(&absent) {
             return None;
@@ -164,32 +174,32 @@ impl Surveys {
         Some(Plan { needed: peers.len(), peers, remote, departed, buckets: Vec::new() })
     }
 
-    /// Returns the survey of the waiting frames' buckets that have more than two local holders.
-    fn plan_for_frames(&self, store: &StoreState) -> Plan {
+    /// Returns the survey of the waiting frames' crowded buckets, or `None` if no bucket is crowded.
+    fn plan_for_frames(&self, store: &StoreState) -> Option<Plan> {
+        if self.crowded.is_empty() {
+            return None;
+        }
         let topology = store.topology();
-        let siblings = |bucket: Bucket| {
-            let holders = topology.holders(bucket).iter();
-            holders.filter(|holder| {
-                holder.datacenter == topology.local_datacenter() && holder.node != topology.me()
-            })
-        };
         let batches =
             self.waiting.iter().flat_map(|frame| &frame.batches).filter_map(|tagged| tagged.batch.as_ref());
         let buckets: BTreeSet<Bucket> = batches
             .map(|batch| TopicId(batch.topic_id).bucket())
-            .filter(|&bucket| siblings(bucket).count() > 1)
+            .filter(|bucket| self.crowded.contains(bucket))
             .collect();
-        let stores: BTreeSet<NodeId> =
-            buckets.iter().flat_map(|&bucket| siblings(bucket)).map(|holder| holder.node).collect();
+        let stores: BTreeSet<NodeId> = buckets
+            .iter()
+            .flat_map(|&bucket| topology.local_holders(bucket))
+            .map(|holder| holder.node)
+            .collect();
         let asked = stores.iter().filter(|&&node| self.may_respond(node));
         let peers = asked.filter_map(|&node| topology.peer(node)).cloned().collect();
         // An acknowledged record is on two stores, so one response may be missing.
-        Plan {
+        Some(Plan {
             peers,
             buckets: buckets.into_iter().collect(),
             needed: stores.len().saturating_sub(1),
             ..Plan::default()
-        }
+        })
     }
 
     /// Returns whether appends wait for a local peer. One that has never been in contact may just have started.
@@ -197,4 +207,8 @@ impl Surveys {
         let contacts = &self.handle.contacts;
         !contacts.is_silent(node) || !(contacts.is_known(node) || self.unresponsive.contains(&node))
     }
+}
+
+fn crowded_buckets(topology: &Topology) -> BTreeSet<Bucket> {
+    topology.buckets().filter(|&bucket| topology.local_holders(bucket).count() > 1).collect()
 }
