@@ -99,6 +99,11 @@ async fn only_newer_backups_are_rejected() {
 }
 
 #[test]
+fn hash_is_sha256_in_lower_case() {
+    assert_eq!(sha256(b"abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+}
+
+#[test]
 fn topic_in_format_1_has_one_partition() {
     // The name "t", the topic ID 2, the IDs 3 to 4, and an index named "i".
     let entry = TopicEntry::decode(&b"\x0a\x01t\x10\x02\x18\x03\x20\x04\x2a\x03\x0a\x01i"[..]).unwrap();
