@@ -15,8 +15,11 @@ const GAP_MAX: Duration = Duration::from_millis(32);
 const UNSHARED_FRAMES_MAX: u32 = 4;
 /// A wait is in vain unless a push joins at least this much later than the first.
 const JOIN_AFTER: Duration = Duration::from_millis(8);
-/// After this many waits in a row were in vain, no push waits for [`SUSPENDED_FOR`].
-const VAIN_WAITS_MAX: u32 = 3;
+/// A link starts with this much credit. A wait in vain costs one, and a useful wait earns one. Without credit, no push waits for
+/// [`SUSPENDED_FOR`].
+const CREDIT_INITIAL: u32 = 3;
+/// Independent pushes arrive at random, so a few waits in a row can be in vain although most are useful.
+const CREDIT_MAX: u32 = 8;
 const SUSPENDED_FOR: Duration = Duration::from_secs(4);
 
 /// The recent pattern of one link's appends.
@@ -27,7 +30,7 @@ pub(super) struct Linger {
     /// When the first append of the next frame arrived.
     frame_since: Option<Instant>,
     unshared_frames: u32,
-    vain_waits: u32,
+    credit: u32,
     suspended_until: Instant,
 }
 
@@ -38,7 +41,7 @@ impl Linger {
             responded_at: now,
             frame_since: None,
             unshared_frames: UNSHARED_FRAMES_MAX,
-            vain_waits: 0,
+            credit: CREDIT_INITIAL,
             suspended_until: now,
         }
     }
@@ -54,26 +57,61 @@ impl Linger {
         if overlaps || (is_dense && now >= self.responded_at + TURNAROUND) {
             self.unshared_frames = 0;
         }
-        if now >= *self.frame_since.get_or_insert(now) + JOIN_AFTER {
-            self.vain_waits = 0;
-        }
+        self.frame_since.get_or_insert(now);
         self.unshared_frames < UNSHARED_FRAMES_MAX && now >= self.suspended_until
     }
 
     /// Notes that earlier pushes are still in flight after a wait. The stores are then slow, so the wait costs little.
     pub(super) fn on_slow_results(&mut self) {
-        (self.vain_waits, self.frame_since) = (0, None);
+        self.frame_since = None;
+        self.earn_credit();
     }
 
     /// Notes that a frame is sent. `is_tick` is whether it has waited until a tick.
     pub(super) fn on_frame(&mut self, is_tick: bool, now: Instant) {
         self.unshared_frames = self.unshared_frames.saturating_add(1);
         let Some((first, last)) = self.frame_since.take().zip(self.appended_at) else { return };
-        if is_tick && last < first + JOIN_AFTER && now >= first + JOIN_AFTER {
-            self.vain_waits += 1;
+        if last >= first + JOIN_AFTER {
+            self.earn_credit();
+        } else if is_tick && now >= first + JOIN_AFTER {
+            self.credit -= 1;
         }
-        if self.vain_waits == VAIN_WAITS_MAX {
-            (self.vain_waits, self.suspended_until) = (0, now + SUSPENDED_FOR);
+        if self.credit == 0 {
+            (self.credit, self.suspended_until) = (CREDIT_INITIAL, now + SUSPENDED_FOR);
         }
+    }
+
+    fn earn_credit(&mut self) {
+        self.credit = CREDIT_MAX.min(self.credit + 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_types::hash64;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn pushes_that_arrive_at_random_keep_sharing_frames() {
+        const TICK_MS: u64 = 32;
+        let start = Instant::now();
+        let (mut linger, mut is_waiting, mut frames) = (Linger::new(start), false, 0);
+        // A push arrives in every eighth millisecond on average, as on each link at the full load.
+        for ms in 0..2_000 * TICK_MS {
+            let now = start + Duration::from_millis(ms);
+            if is_waiting && ms % TICK_MS == 0 {
+                linger.on_frame(true, now);
+                (is_waiting, frames) = (false, frames + 1);
+            }
+            if hash64(&ms.to_be_bytes()).is_multiple_of(8) {
+                is_waiting = linger.on_append(is_waiting, now);
+                if !is_waiting {
+                    linger.on_frame(false, now);
+                    frames += 1;
+                }
+            }
+        }
+        assert!(frames <= 2_100, "{frames} frames in 2,000 ticks");
     }
 }
