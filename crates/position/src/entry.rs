@@ -14,6 +14,7 @@ use trunkline_types::{
 use super::consumer_groups::Change;
 use super::decisions::Decisions;
 use super::errors::StoredErrors;
+use super::format::partition_commits;
 use super::history::History;
 use super::options::Options;
 use super::progress::Progress;
@@ -165,9 +166,10 @@ pub struct Commit {
     /// Must equal the subscription's fencing token.
     #[n(4)]
     pub fencing_token: FencingToken,
-    /// The changes, by partition. With packed IDs, which are longer, the largest commit would not fit in a Raft entry.
-    #[n(5)]
-    pub partitions: BTreeMap<Partition, PartitionCommit>,
+    /// The changes of each partition, in ascending order. With packed IDs, which are longer, the largest commit would not fit in
+    /// a Raft entry. Most commits have one partition, for which a `BTreeMap` would allocate a kilobyte on every voter.
+    #[cbor(n(5), with = "partition_commits")]
+    pub partitions: Vec<(Partition, PartitionCommit)>,
     /// The producer ID and sequence number with which each message that has used up its attempts will be pushed to
     /// the dead-letter topic, by [packed](trunkline_types::PartitionedId::pack) ID.
     #[n(6)]

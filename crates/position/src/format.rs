@@ -1,4 +1,38 @@
-//! The stored forms of the public API's types.
+//! The stored forms that differ from the derived ones, mostly of the public API's types.
+
+/// Stores the parts of a commit as a map. Decoding sorts them by partition, and keeps the last part of each.
+pub(super) mod partition_commits {
+    use std::collections::BTreeMap;
+
+    use minicbor::decode::Error;
+    use minicbor::encode::Write;
+    use minicbor::{Decoder, Encoder};
+    use trunkline_types::Partition;
+    use trunkline_types::stored::Encoded;
+
+    use crate::PartitionCommit;
+
+    type Part = (Partition, PartitionCommit);
+
+    pub(crate) fn encode<C, W: Write>(parts: &[Part], to: &mut Encoder<W>, _: &mut C) -> Encoded<W> {
+        to.map(parts.len() as u64)?;
+        for (partition, part) in parts {
+            to.encode(partition)?.encode(part)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn decode<C>(from: &mut Decoder<'_>, _: &mut C) -> Result<Vec<Part>, Error> {
+        let mut parts: Vec<Part> = Vec::with_capacity(1);
+        for part in from.map_iter()? {
+            parts.push(part?);
+        }
+        if parts.is_sorted_by(|a, b| a.0 < b.0) {
+            return Ok(parts);
+        }
+        Ok(BTreeMap::from_iter(parts).into_iter().collect())
+    }
+}
 
 /// Stores a protobuf enum as its number.
 pub(super) mod enumeration {

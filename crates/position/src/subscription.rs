@@ -263,11 +263,12 @@ impl Subscription {
 
     /// Merges a commit's acknowledgements and counts. Returns `false`, and changes nothing, if the acknowledged IDs would
     /// have too many ranges. Otherwise the caller must then call [`Self::merge_failures`].
-    pub(super) fn merge_partitions(&mut self, parts: BTreeMap<Partition, PartitionCommit>) -> bool {
-        if !self.has_room(&parts) {
+    pub(super) fn merge_partitions(&mut self, parts: Vec<(Partition, PartitionCommit)>) -> bool {
+        let length = parts.last().map_or(0, |(partition, _)| partition.index() + 1);
+        if !self.has_room(&parts, length) {
             return false;
         }
-        let limits = self.extend(length_for(&parts));
+        let limits = self.extend(length);
         for (partition, PartitionCommit { acknowledged, counts, released, expired_end }) in parts {
             for ids in acknowledged.iter() {
                 self.remove_counts(partition, ids);
@@ -288,12 +289,14 @@ impl Subscription {
         true
     }
 
-    /// Returns whether the acknowledged IDs stay within the limit on ranges after `parts` are merged.
-    fn has_room(&self, parts: &BTreeMap<Partition, PartitionCommit>) -> bool {
-        let ranges_max = ACKNOWLEDGED_RANGES_MAX + self.partitions.len().max(length_for(parts)) - 1;
+    /// Returns whether the acknowledged IDs stay within the limit on ranges after `parts` are merged. They concern the first
+    /// `length` partitions.
+    fn has_room(&self, parts: &[(Partition, PartitionCommit)], length: usize) -> bool {
+        let ranges_max = ACKNOWLEDGED_RANGES_MAX + self.partitions.len().max(length) - 1;
         let mut total: usize =
             self.partitions.iter().map(|progress| progress.acknowledged.range_count()).sum();
-        if total + parts.values().map(|part| part.acknowledged.range_count()).sum::<usize>() <= ranges_max {
+        if total + parts.iter().map(|(_, part)| part.acknowledged.range_count()).sum::<usize>() <= ranges_max
+        {
             return true;
         }
         let unlisted = Progress::default();

@@ -108,7 +108,16 @@ fn fenced_by(result: ApplyResult) -> Option<Box<Subscription>> {
 
 /// Returns the part of `commit` for partition 0.
 fn part(commit: &mut Commit) -> &mut PartitionCommit {
-    commit.partitions.entry(Partition::FIRST).or_default()
+    part_in(commit, Partition::FIRST)
+}
+
+fn part_in(commit: &mut Commit, partition: Partition) -> &mut PartitionCommit {
+    let found = commit.partitions.binary_search_by_key(&partition, |(other, _)| *other);
+    if let Err(index) = found {
+        commit.partitions.insert(index, (partition, PartitionCommit::default()));
+    }
+    let (Ok(index) | Err(index)) = found;
+    &mut commit.partitions[index].1
 }
 
 fn commit_counts(counts: &[(u64, u32, u32)], acknowledged: &[std::ops::Range<u64>]) -> Entry {
@@ -336,7 +345,7 @@ fn largest_commit_fits_in_a_raft_entry() {
                 expired_end: MessageId(first_id),
             };
             failed.extend(part.counts.keys().map(|&id| MessageId(PartitionedId { partition, id }.pack())));
-            commit.partitions.insert(partition, part);
+            *part_in(&mut commit, partition) = part;
         }
         commit.dead_letter_keys =
             failed.iter().rev().take(DEAD_LETTERS_AT_ONCE).map(|&id| (id, key)).collect();

@@ -113,7 +113,7 @@ pub(crate) fn ranges(ranges: &[internal::Range]) -> Result<IntervalSet, Malforme
 /// Splits the packed IDs of a commit by partition.
 pub(crate) fn partition_commits(
     commit: &internal::CommitRequest,
-) -> Result<BTreeMap<Partition, PartitionCommit>, Malformed> {
+) -> Result<Vec<(Partition, PartitionCommit)>, Malformed> {
     let mut parts: BTreeMap<Partition, PartitionCommit> = BTreeMap::new();
     for packed in ranges(&commit.acknowledged)?.iter() {
         let (partition, ids) = PartitionedId::unpack_range(packed).ok_or(Malformed("acknowledged"))?;
@@ -138,7 +138,7 @@ pub(crate) fn partition_commits(
         let counts = AttemptCounts { deliveries: one.deliveries, nacks: one.nacks, delay };
         parts.entry(failed.partition).or_default().counts.insert(failed.id, counts);
     }
-    Ok(parts)
+    Ok(parts.into_iter().collect())
 }
 
 pub(crate) fn errors(counts: &[internal::DeliveryCount]) -> StoredErrors {

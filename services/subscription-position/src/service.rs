@@ -321,7 +321,7 @@ impl PositionService for PositionServer {
             positions.page(&request.topic_prefix, topic.as_ref(), consumer.as_ref(), after, limit)
         };
         let (listed, mut next_after) = (page.subscriptions.into_iter(), page.next_after);
-        let (mut subscriptions, mut bytes) = (Vec::new(), 0);
+        let (mut subscriptions, mut bytes) = (Vec::with_capacity(listed.len()), 0);
         for one in listed {
             let summary = convert::encode_summary(one);
             bytes += summary.encoded_len();

@@ -20,7 +20,7 @@ fn packed(number: u32, id: u64) -> MessageId {
 fn commit_in(token: u64, ranges: impl IntoIterator<Item = (u32, Range<u64>)>) -> Commit {
     let mut commit = only_commit(commit(9, 0, token, &[]));
     for (number, ids) in ranges {
-        commit.partitions.entry(partition(number)).or_default().acknowledged.insert(ids);
+        part_in(&mut commit, partition(number)).acknowledged.insert(ids);
     }
     commit
 }
@@ -30,7 +30,7 @@ fn dead_letters(partitions: &[u32], id: u64) -> Entry {
     let mut commit = commit_in(1, []);
     for &number in partitions {
         let counts = AttemptCounts { deliveries: 5, ..AttemptCounts::default() };
-        commit.partitions.entry(partition(number)).or_default().counts.insert(MessageId(id), counts);
+        part_in(&mut commit, partition(number)).counts.insert(MessageId(id), counts);
         let key = ProducerSeq { producer: ProducerId([1; 16]), sequence: u64::from(number) + 1 };
         commit.dead_letter_keys.insert(packed(number, id), key);
     }
@@ -212,4 +212,12 @@ fn group_limit_counts_partitions() {
     assert!(!fits(&mut positions, "d", 2) && fits(&mut positions, "d", 1));
     positions.apply(11, Entry::TopicDeleted(TOPIC));
     assert!(fits(&mut positions, "c", 4));
+}
+
+#[test]
+fn decoding_sorts_the_parts_of_a_commit_and_drops_repeated_ones() {
+    let sorted = commit_in(1, [(0, 5..8), (2, 1..8)]);
+    let mut unsorted = sorted.clone();
+    unsorted.partitions.insert(0, (partition(2), PartitionCommit::default()));
+    assert_eq!(Entry::decode(&entry_of(unsorted).encode()), Ok(entry_of(sorted)));
 }
