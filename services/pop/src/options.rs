@@ -34,7 +34,7 @@ pub struct Options {
     pub idle_timeout: Duration,
     /// The time between two measurements of the lag of all subscriptions, for the metrics and the console's charts. At
     /// least 1 s. A large cluster waits at least 0.6 ms per subscription, up to 30 s. A busy server waits about 3 ms
-    /// and an overloaded one 30 ms, up to 50 s. Default: 10 s.
+    /// and an overloaded one 30 ms, up to 50 s. Ten partitions count as one subscription. Default: 10 s.
     #[serde(with = "humantime_serde")]
     pub lag_refresh_interval: Duration,
     /// The maximum number of subscriptions for which this server exports a metric with `topic` and `consumer` labels.

@@ -48,6 +48,8 @@ pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
 /// The partitions of subscriptions per call on a busy server. Such a page occupies a thread for a few milliseconds.
 const BUSY_PAGE_SIZE: usize = 200;
+/// The same on any other server. A listed partition takes many times its encoded size, by which a voter limits a page.
+const PAGE_PARTITIONS: usize = 4_096;
 /// The subscriptions per second that a periodic scan lists on a busy server, unless that takes longer than
 /// [`BUSY_LIST_SECONDS_MAX`]. The lags can be too high by the time that the listing takes.
 const BUSY_LIST_RATE: u64 = 10_000;
@@ -68,6 +70,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The same two values while the server is busy.
 const BUSY_PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_millis(3);
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(50);
+/// A scan of this many partitions costs about as much as that of a subscription, and so adds as much to the pause.
+const PARTITIONS_PER_SUBSCRIPTION: u32 = 10;
 /// Multiplies the time for each subscription while the CPU is the bottleneck.
 const OVERLOAD_FACTOR: u32 = 10;
 
@@ -115,7 +119,7 @@ impl LagScans {
                     }
                 }
                 let snapshot = scanner.scan().await;
-                let found = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
+                let found = snapshot.lags().iter().map(|lag| scanner.weight(lag.topic_id)).fold(0, u32::saturating_add);
                 // A failed scan must not make the next one start sooner.
                 count = if snapshot.has_all_groups() { found } else { count.max(found) };
                 pause = pause_after(&scanner.shared.ctx, count, interval);
@@ -242,6 +246,11 @@ impl LagScanner {
         }
     }
 
+    /// Returns as how many subscriptions one of `topic` counts toward the pause between scans.
+    fn weight(&self, topic: TopicId) -> u32 {
+        self.partition_counts.get(&topic).map_or(1, |count| count.get().div_ceil(PARTITIONS_PER_SUBSCRIPTION))
+    }
+
     async fn scan(&mut self) -> LagSnapshot {
         let started_at = Instant::now();
         if let Some(topics) = list_topics(&self.shared.ctx, self.shared.topics.client()).await {
@@ -270,12 +279,19 @@ impl LagScanner {
     async fn list(&self, group: GroupId) -> Option<(Vec<Measured<Subject>>, bool)> {
         let paced_until = Instant::now() + PACED_TIME_MAX;
         let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
-        let (filter, mut mean_partitions) = (ListFilter::default(), 1_usize);
+        let widest = self.partition_counts.values().max().map_or(1, |count| count.get() as usize);
+        let (filter, mut mean_partitions) = (ListFilter::default(), widest);
         let mut watermarks = Watermarks { known: BTreeMap::new(), until: paced_until };
         // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
         loop {
-            let is_paced = self.shared.ctx.batching.has_dense_traffic() && Instant::now() < paced_until;
-            let limit = if is_paced { BUSY_PAGE_SIZE.div_ceil(mean_partitions) } else { PAGE_SIZE_MAX };
+            let has_time = Instant::now() < paced_until;
+            let is_paced = has_time && self.shared.ctx.batching.has_dense_traffic();
+            let page_partitions = if is_paced { BUSY_PAGE_SIZE } else { PAGE_PARTITIONS };
+            let limit = if has_time {
+                page_partitions.div_ceil(mean_partitions).min(PAGE_SIZE_MAX)
+            } else {
+                PAGE_SIZE_MAX
+            };
             let until = paced_until.min(Instant::now()) + LIST_TIMEOUT;
             let page = self.shared.positions.list_page(group, filter, after, limit, until).await;
             let page =
