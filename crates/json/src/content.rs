@@ -86,11 +86,13 @@ fn header_to_json(header: &v1::Header) -> Value {
 /// Returns `payload` if it is UTF-8 without control characters other than tabs and line breaks. JSON would take six bytes for
 /// each of those.
 fn as_text(payload: &[u8]) -> Option<&str> {
-    let is_allowed = |byte: &u8| *byte >= b' ' || b"\t\n\r".contains(byte);
-    // Unlike `all`, the minimum is computed with vector instructions.
-    let is_text =
-        |part: &[u8]| part.iter().copied().fold(u8::MAX, u8::min) >= b' ' || part.iter().all(is_allowed);
-    str::from_utf8(payload).ok().filter(|_| payload.chunks(64).all(is_text))
+    let is_control = |byte: u8| (byte < b' ') & (byte != b'\t') & (byte != b'\n') & (byte != b'\r');
+    str::from_utf8(payload).ok().filter(|_| !has_byte(payload, is_control))
+}
+
+/// Returns whether any of `bytes` matches. If `matches` has no branches, this is compiled to vector instructions, unlike `any`.
+pub(crate) fn has_byte(bytes: &[u8], matches: impl Fn(u8) -> bool) -> bool {
+    bytes.chunks(256).any(|part| part.iter().fold(false, |found, &byte| found | matches(byte)))
 }
 
 /// Converts the JSON form of a `Message`. As in a received message, it has exactly one of `payload`, which is text,
@@ -155,8 +157,8 @@ mod tests {
 
     #[test]
     fn control_character_is_found_at_every_position() {
-        for position in 0..150 {
-            let mut payload = [b'a'; 150];
+        for position in 0..600 {
+            let mut payload = [b'a'; 600];
             for (byte, is_text) in [(b'\n', true), (b' ', true), (0x1f, false), (0xff, false)] {
                 payload[position] = byte;
                 assert_eq!(as_text(&payload).is_some(), is_text, "{byte} at {position}");

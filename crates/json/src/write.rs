@@ -13,7 +13,7 @@ use serde_json::{Map, Serializer, Value};
 use trunkline_api::{Name, status};
 use trunkline_wire::reflection::{descriptor, short_name};
 
-use crate::content::{CONTENT, WITH_ENCODED_CONTENT, write_content};
+use crate::content::{CONTENT, WITH_ENCODED_CONTENT, has_byte, write_content};
 use crate::error::{describe_error, http_status};
 use crate::fields::{HEADER_VALUE, STATUS, fields_of, is_inlined, omits_default};
 use crate::read::{Element, Scalar};
@@ -159,9 +159,7 @@ fn write_compact<W: Write + ?Sized>(output: &mut W, value: &Value) -> io::Result
 
 fn write_string<W: Write + ?Sized>(output: &mut W, text: &str) -> io::Result<()> {
     let is_special = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
-    // A loop without branches is compiled to vector instructions.
-    let needs_escapes = |part: &[u8]| part.iter().fold(false, |found, &byte| found | is_special(byte));
-    if text.as_bytes().chunks(256).any(needs_escapes) {
+    if has_byte(text.as_bytes(), is_special) {
         return Ok(serde_json::to_writer(output, text)?);
     }
     output.write_all(b"\"")?;
