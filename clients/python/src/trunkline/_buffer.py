@@ -114,9 +114,12 @@ class Buffer:
     def is_urgent(self, unused_credit: int) -> bool:
         """Returns whether the unsent acks and credit should be sent now, instead of waiting for more.
 
-        They wait only while the application has enough other messages to work on.
+        While the application works through the buffer, they wait until they amount to half of the window.
         """
-        least = len(self._held) * URGENT_SHARE if self._is_starved else len(self._held)
+        held = len(self._held)
+        if not held:
+            return True
+        least = held * URGENT_SHARE if self._is_starved else held + unused_credit
         return len(self.acks) >= least or self.room()[0] - unused_credit >= least
 
     def receive(self, response: Any, now: float) -> int:

@@ -155,7 +155,7 @@ def acks_until_urgent(buffer, messages):
             return len(buffer.acks)
 
 
-@pytest.mark.parametrize("count, in_loop, in_pool", [(1, 1, 1), (10, 5, 1), (100, 50, 6)])
+@pytest.mark.parametrize("count, in_loop, in_pool", [(1, 1, 1), (10, 10, 1), (100, 50, 6)])
 def test_acks_wait_for_more_only_while_there_is_other_work(count, in_loop, in_pool):
     loop, pool = (Buffer(100, 1 << 20, one_per_key=True) for _ in range(2))
     for buffer in (loop, pool):
