@@ -1,8 +1,10 @@
 //! Checks JSON against the descriptor of a message, and converts it.
 
+use std::fmt;
 use std::time::Duration;
 
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
+use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, Visitor};
 use serde_json::{Map, Value, json};
 use trunkline_api::convert::duration;
 use trunkline_api::status::invalid;
@@ -18,7 +20,7 @@ const JSON_ITEMS_MAX: usize = 4 * REQUEST_ENTRIES_MAX;
 /// Parses the body of a request as a JSON object. An empty body and `null` are the empty object.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` if the body is not a JSON object, or has more than `JSON_ITEMS_MAX` items.
+/// `INVALID_ARGUMENT` if the body is not a JSON object, repeats one of its fields, or has more than `JSON_ITEMS_MAX` items.
 pub fn parse_body(body: &[u8]) -> Result<Map<String, Value>, Status> {
     // A body is often the content of a file. Only one that starts with a byte order mark needs a copy.
     let decoded;
@@ -37,8 +39,36 @@ pub fn parse_body(body: &[u8]) -> Result<Map<String, Value>, Status> {
     if body.trim_ascii().is_empty() {
         return Ok(Map::new());
     }
-    let object: Result<Option<_>, _> = serde_json::from_slice(body);
-    object.map(Option::unwrap_or_default).map_err(|error| malformed("body", &error))
+    let object: Option<Body> = serde_json::from_slice(body).map_err(|error| malformed("body", &error))?;
+    Ok(object.unwrap_or_default().0)
+}
+
+/// The fields of a body. A `Map` would keep only the last of two lists with the same name, and so drop messages.
+#[derive(Default)]
+struct Body(Map<String, Value>);
+
+impl<'de> Deserialize<'de> for Body {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_map(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Body {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = fields.next_entry::<String, Value>()? {
+            if self.0.contains_key(&name) {
+                return Err(A::Error::custom(format!("the field {} appears twice", shorten(&name))));
+            }
+            self.0.insert(name, value);
+        }
+        Ok(self)
+    }
 }
 
 /// Counts the commas and opening brackets outside of strings. Those in a payload take no additional memory.
@@ -278,6 +308,12 @@ pub fn shorten(name: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_field_is_rejected() {
+        let error = parse_body(br#"{"messages": [1], "messages": [2]}"#).unwrap_err();
+        assert!(error.message().contains("the field messages appears twice"), "{error}");
+    }
 
     #[test]
     fn only_commas_outside_of_strings_count_as_items() {
