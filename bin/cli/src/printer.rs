@@ -163,7 +163,7 @@ impl Printer {
     }
 
     /// Returns whether `--json` is given.
-    pub(crate) fn is_json(&self) -> bool {
+    pub fn is_json(&self) -> bool {
         self.json
     }
 

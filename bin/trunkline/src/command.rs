@@ -23,7 +23,7 @@ use trunkline_types::SupportedVersions;
 
 use self::help::{group_commands, suggest_command, unwrap_notes};
 use self::manual::{Completions, ManPages};
-use self::pipe::{SynchronousPipe, stdout_file};
+use self::pipe::{SynchronousPipe, end_last_line, stdout_file};
 use self::probe::Probe;
 use crate::dev::Dev;
 use crate::environment::signals::interrupted;
@@ -208,6 +208,10 @@ async fn run_client_command(
         if let Some(pipe) = SynchronousPipe::stdout() {
             out.set_stdout(BufWriter::new(pipe));
         } else if let Some(file) = stdout_file() {
+            if out.is_json() {
+                // The file may be unreadable. If it is not writable either, the first message reports that.
+                let _ = end_last_line(&file);
+            }
             out.set_stdout_file(file);
         }
     }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Stdout, Write};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::FileExt as _;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
@@ -11,6 +12,16 @@ use rustix::io::retry_on_intr;
 pub(crate) fn stdout_file() -> Option<File> {
     let file = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
     file.metadata().ok()?.is_file().then_some(file)
+}
+
+/// Ends the last line of the file on standard output, if a full disk or a crash has left it incomplete. The next message would
+/// otherwise continue that line.
+pub(crate) fn end_last_line(mut file: &File) -> io::Result<()> {
+    let Some(last) = file.metadata()?.len().checked_sub(1) else { return Ok(()) };
+    let mut byte = [0];
+    // Standard output is open only for writing.
+    File::open("/proc/self/fd/1")?.read_exact_at(&mut byte, last)?;
+    if byte == *b"\n" { Ok(()) } else { file.write_all(b"\n") }
 }
 
 /// A pipe on standard output whose `flush` returns only after the reader has read everything.

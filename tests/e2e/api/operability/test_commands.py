@@ -103,6 +103,17 @@ def test_consume_to_a_file_acknowledges_its_lines_while_it_waits_for_more(shared
     assert [int(json.loads(line)["messageId"]) for line in path.read_text().splitlines()] == list(range(1, 501))
 
 
+def test_appended_json_does_not_continue_an_incomplete_line(shared, nyc, tmp_path):
+    with_backlog(nyc, 2)
+    path = tmp_path / "lines"
+    path.write_text('{"messageId": "1", "pay')
+    for command in ["consume", "pop"]:
+        with path.open("ab") as file:
+            arguments = [BINARY, command, nyc.topic, "c", "--dc", "nyc", "--json", "--max", "1"]
+            subprocess.run(arguments, stdout=file, env=shared.cli_env(), timeout=TIMEOUT, check=True)
+    assert [json.loads(line)["messageId"] for line in path.read_text().splitlines()[1:]] == ["1", "2"]
+
+
 def test_acknowledged_payloads_are_printed_in_full(shared, nyc):
     large = os.urandom(2 * MIB)
     nyc.subscribe()
