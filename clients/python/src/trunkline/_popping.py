@@ -59,6 +59,10 @@ class Delivery:
         self._settled = threading.Lock()
         self.has_ended = False
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> "Delivery":
+        """A copy of a message settles the same delivery."""
+        return self
+
     def queue_ack(self) -> bool:
         """Acknowledges the delivery if that needs no waiting. Returns False if `settle` must be called instead."""
         return False

@@ -1,6 +1,7 @@
 """The number of requests that a consumer of the Python package sends."""
 
 import asyncio
+import copy
 import time
 from itertools import islice
 from typing import Any
@@ -47,6 +48,16 @@ def test_single_ack_does_not_wait_for_more(package: trunkline.Client, nyc: Any, 
             nyc.push(b"x")
             next(messages).ack()
             wait_until(lambda expected=expected: nyc.position() == expected)
+
+
+def test_copy_of_a_message_acknowledges_its_delivery(package: trunkline.Client, nyc: Any, topic: str) -> None:
+    nyc.subscribe()
+    nyc.push(b"x")
+    with package.consume(topic, "c") as messages:
+        copied = copy.deepcopy(next(messages))
+        assert copied.payload == b"x"
+        copied.ack()
+    assert nyc.position() == 1
 
 
 def test_ack_does_not_wait_for_a_slow_job(
