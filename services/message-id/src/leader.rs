@@ -339,13 +339,15 @@ impl LeaderDriver {
             let proposal = self.member.read(|state| leader.assign(state, version, Some(time)));
             // Most reports lead to no assignment, and must not end a pause.
             let Some(mut proposal) = proposal else { break };
-            if let Entry::Assign(assignment) = &mut proposal.entry
-                && !self.ctx.map().features.allows_version_2()
-            {
-                Expiry::remove_all(assignment);
+            let mut records = 0;
+            if let Entry::Assign(assignment) = &mut proposal.entry {
+                records = assignment.logs.iter().flat_map(|part| &part.runs).map(|run| run.count).sum();
+                if !self.ctx.map().features.allows_version_2() {
+                    Expiry::remove_all(assignment);
+                }
             }
             let is_near = self.last_map.round_trip_worst() < Batching::ROUND_TRIP_MIN;
-            self.pace.on_proposed(proposal.id, is_near, now);
+            self.pace.on_proposed(proposal.id, records, is_near, now);
             self.metrics.assignments.inc();
             self.submit(proposal);
         }

@@ -205,10 +205,11 @@ impl Primary {
         }
         let now = store.now();
         self.ctx.batching.record_traffic(batches.len());
-        let is_urgent = !store.layout.has_wan
-            || now < self.sibling_late_until
+        let is_awaited = now < self.sibling_late_until
             || batches.iter().any(|append| append.batch.is_none() || append.level() >= AckLevel::Ordered);
-        if is_urgent {
+        let is_urgent = is_awaited || !store.layout.has_wan;
+        // Between nearby datacenters, the longer ticks of background work would be most of a message's latency.
+        if is_awaited || (is_urgent && self.ctx.batching.is_busy()) {
             store.waiting_pushes.record_own(now);
         }
         self.wan_linger.add(permit.num_permits(), is_urgent, Instant::now());
