@@ -19,12 +19,12 @@ const INTRODUCTION: &str = "The HTTP API of Trunkline, on the client port of eac
 const PUSH: &str = "Pushes the body as one message of up to 100,000,000 bytes, whatever its `Content-Type`. A body above 14 MiB \
     needs a `Content-Length`, and must not be compressed. Creates the topic if it is missing, unless `requireTopic` is set.\n\n\
     An error whose metadata has `stored` = `no` has stored nothing. After any other, retry only with `producerId`.\n\n\
-    Needs the push permission, and the manage permission if the topic must be created.";
+    Needs the push permission, and the create permission if the topic must be created.";
 const PUSH_BATCH: &str = "Pushes 1 to 1,000 messages, with at most 1 MiB each and 4 MiB in total, in order. Creates the topic if it \
     is missing, unless `requireTopic` is set.\n\n\
     Each message has its own result, which can have an `error` although the status is 200. An error whose metadata has `stored` = \
     `no` has stored nothing. After any other, retry only with `producerId`.\n\n\
-    Needs the push permission, and the manage permission if the topic must be created.";
+    Needs the push permission, and the create permission if the topic must be created.";
 const POP: &str = "Returns the next messages of a subscription, or no deliveries if none is available within `wait`. A message \
     is delivered again unless its token is acknowledged before the ack deadline, with `ack` or in `ackTokens` of a later pop.\n\n\
     Needs the consume permission.";
