@@ -5,6 +5,7 @@
 //! - [`services`]: a server trait for each gRPC service, generated from proto/.
 //! - [`storage`]: an ordered key-value store that acknowledges writes after fsync.
 //! - [`consensus`]: Raft groups.
+//! - [`objects`]: the object stores and the keys of archived messages.
 //! - [`webhooks`]: HTTP requests to the endpoints of subscriptions.
 //! - [`batching`]: the policy that decides when a node flushes its sends and writes.
 //! - [`load`]: the measurement of which resource a node is short of.
@@ -20,6 +21,7 @@ pub mod consensus;
 pub mod context;
 pub mod disk_health;
 pub mod load;
+pub mod objects;
 pub mod pacer;
 pub mod services;
 pub mod storage;

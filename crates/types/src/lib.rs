@@ -9,6 +9,7 @@
 //! - [`receipt`]: the opaque token that a push returns.
 //! - [`releases`]: which delayed messages of a topic have been released.
 //! - [`compaction`]: the result of a partition's latest compaction.
+//! - [`archive`]: the old messages of a partition that have moved to an object store.
 //! - [`transactions`]: the numbers of transactions, and the state of their participants.
 //! - [`RateLimiter`]: a limit on an amount per second.
 //! - [`map`]: the cluster map.
@@ -19,6 +20,7 @@
 //! - [`limits`]: the size limits, count limits and timeouts that crates share.
 
 pub mod access;
+pub mod archive;
 mod bucket_role;
 pub mod clock;
 pub mod compaction;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::access::{AccessPolicy, InvalidPolicy};
+use crate::archive::ArchiveLocation;
 use crate::features::{FeatureState, FeatureVersion};
 use crate::ids::{Bucket, ClusterId, GroupId, NodeId};
 use crate::limits::{BUCKETS_MAX, PEER_NUMBER_MAX};
@@ -188,6 +189,10 @@ pub struct ClusterMap {
     /// The number of workers of each store, if it is more than 1. It is fixed by `cluster init`, and needs feature version 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_workers: Option<u8>,
+    /// The location of each datacenter's archived messages. If there is none, the cluster archives nothing. It needs feature
+    /// version 2.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub archive: BTreeMap<DatacenterName, ArchiveLocation>,
     /// The change of placement in progress. There is at most one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<Change>,
@@ -295,6 +300,7 @@ impl ClusterMap {
             name: self.name.clone(),
             datacenters: self.datacenters.clone(),
             nodes: self.nodes.clone(),
+            archive: self.archive.clone(),
             change: self.change.clone(),
             added: self.added.clone(),
             replaced: self.replaced.clone(),

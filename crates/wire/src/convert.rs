@@ -3,6 +3,7 @@
 //! A field that is missing or out of range yields [`Malformed`]. Because the message comes from a peer, that
 //! error ends the call or stream, and never the process.
 
+mod archive;
 pub mod chunked_payload;
 mod compaction;
 mod envelope;

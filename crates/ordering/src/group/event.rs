@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
+use trunkline_types::archive::{ArchiveState, ArchivedObject};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
@@ -180,6 +181,19 @@ pub enum OrderEvent {
         /// The IDs of the records.
         #[n(1)]
         ids: Range<MessageId>,
+    },
+    /// A partition's archive has changed. This precedes the entry's `Trimmed` event for the partition's own log.
+    #[n(14)]
+    Archived {
+        /// The partition.
+        #[n(0)]
+        topic: TopicId,
+        /// The new state. The objects that end at or below its first ID have expired.
+        #[n(1)]
+        state: ArchiveState,
+        /// The new objects, in the order of their IDs. One that ends where an earlier object ends replaces that one.
+        #[n(2)]
+        objects: Vec<ArchivedObject>,
     },
     /// No store has kept the last records of a closed log through a recovery. The log now ends before them, and readers skip
     /// their IDs.
