@@ -9,6 +9,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_cluster::{Service, Shutdown};
 use trunkline_consensus::RaftNode;
+use trunkline_ports::objects::ArchivePorts;
 use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
 use trunkline_types::ClusterMap;
@@ -61,6 +62,8 @@ pub struct ServicePorts {
     pub ctx: NodeContext,
     /// The database. Stores and voters need one.
     pub storage: Option<Arc<dyn Storage>>,
+    /// Set for a store.
+    pub archive: Option<ArchivePorts>,
     /// Set for a pop server that sends webhooks.
     pub webhooks: Option<WebhookPorts>,
     /// The registry to which the node and its service add their metrics.

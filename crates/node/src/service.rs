@@ -49,7 +49,7 @@ pub(crate) async fn start(
     shutdown: Shutdown,
     host: &Arc<dyn Host>,
 ) -> Result<Started, StartError> {
-    let ServicePorts { ctx, storage, webhooks, mut metrics } = ports;
+    let ServicePorts { ctx, storage, archive, webhooks, mut metrics } = ports;
     register_feature_versions(&ctx, &mut metrics);
     let mut map_committed = None;
     let service = match ctx.identity.role {
@@ -60,7 +60,7 @@ pub(crate) async fn start(
         }
         Role::MessageStore => {
             let (storage, options) = (storage.ok_or(NO_STORAGE)?, options.message_store);
-            trunkline_message_store::start(ctx.clone(), storage, options, shutdown, &mut metrics).await?
+            trunkline_message_store::start(ctx.clone(), storage, archive, options, shutdown, &mut metrics).await?
         }
         Role::SubscriptionPosition => {
             let Voter { consensus, routes, logs } =

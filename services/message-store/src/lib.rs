@@ -16,12 +16,14 @@
 //! | `startup` | Recovers and starts the workers. |
 //! | `service`, `worker` | Implement the RPCs, and route the inputs to the components. |
 //! | `describe` | Reports the state of many topics at once. |
+//! | `archive` | Moves old messages to objects, and deletes and repairs those. |
 //! | `hidden_logs` | Releases delayed messages, and compacts partitions. |
 //! | `retention` | Measures topics, and deletes trimmed records from disk. |
 //! | `recovery` | Copies missing data from other stores. |
 //! | `write` | Appends and replicates records, and indexes their IDs. |
 //! | `read` | Serves reads from pop servers. |
 //! | `rpc_context` | Holds the resources of the tasks outside the worker. |
+//! | `objects` | Encodes the objects of archived messages, and reaches their locations. |
 //! | `repair` | Finds corrupt data, and replaces it from other stores. |
 //! | `state` | Holds the catalog and the other state that the worker's components share. |
 //! | `mailbox` | Carries inputs to the worker, and its messages to the streams. |
@@ -45,6 +47,7 @@ mod layout;
 mod limits;
 mod mailbox;
 mod metrics;
+mod objects;
 mod options;
 mod payload_stream;
 mod read;
@@ -62,5 +65,5 @@ pub use disk::journal::JournaledStorage;
 pub use disk::keys::COLUMN_FAMILIES;
 pub use disk::worker_rows::worker_rows;
 pub use error::StartError;
-pub use options::Options;
+pub use options::{ArchiveOptions, Options};
 pub use startup::start;

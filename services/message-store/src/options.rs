@@ -1,9 +1,13 @@
 //! The store's configuration.
 
+mod archive;
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::ByteSize;
+
+pub use self::archive::ArchiveOptions;
 
 /// Default of `message-store.record-cache-bytes`, the size of a store's in-memory cache of recent records.
 /// `docs/internals/storage.md` explains how to choose a size.
@@ -41,6 +45,8 @@ pub struct Options {
     /// The maximum number of topics for which this store exports metrics with a `topic` label. Half of them are the
     /// busiest topics, and the rest are the largest. With 0, no metric names a topic. Default: 250.
     pub metrics_topics_max: usize,
+    /// The uploads, reads and repairs of archived messages.
+    pub archive: ArchiveOptions,
 }
 
 impl Default for Options {
@@ -53,6 +59,7 @@ impl Default for Options {
             scrub_interval: Duration::from_secs(14 * 24 * 3_600),
             compaction_rate_limit: ByteSize::mib(10),
             metrics_topics_max: 250,
+            archive: ArchiveOptions::default(),
         }
     }
 }
@@ -91,6 +98,6 @@ impl Options {
         if self.compaction_rate_limit < ByteSize::mib(1) {
             return Err("compaction-rate-limit must be at least 1 MiB".to_owned());
         }
-        Ok(())
+        self.archive.validate()
     }
 }

@@ -24,6 +24,7 @@ use crate::error::{StoreError, WorkerStopped};
 use crate::mailbox::WorkerHandle;
 use crate::mailbox::input::{ReadInput, ReadLookup};
 use crate::metrics::Metrics;
+use crate::objects::locations::Locations;
 use crate::repair::Repairer;
 use crate::repair::scrub::Scrubber;
 use crate::rpc_context::backlog_cache::BacklogCache;
@@ -47,6 +48,7 @@ pub(crate) struct RpcContext {
     pub(crate) batch_spans: BatchSpans,
     pub(crate) backlog_cache: BacklogCache,
     pub(crate) copy_limit: CopyLimit,
+    pub(crate) locations: Locations,
     pub(crate) repairer: Repairer,
     pub(crate) scrubber: Scrubber,
     pub(crate) metrics: Metrics,

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use trunkline_api::admin_v1::NodeReport;
 use trunkline_cluster::metrics::WORKER_LABEL;
 use trunkline_cluster::{Service, Shutdown, replaced};
+use trunkline_ports::objects::ArchivePorts;
 use trunkline_ports::{Load, NodeContext, Resource, Storage};
 use trunkline_rpc::Router;
 use trunkline_types::ByteSizeExt as _;
@@ -26,6 +27,7 @@ use crate::hidden_logs::delay::Schedulers;
 use crate::layout::Layout;
 use crate::mailbox::{Input, WorkerHandle, WriteBudget};
 use crate::metrics::Metrics;
+use crate::objects::locations::Locations;
 use crate::options::Options;
 use crate::repair::Repairer;
 use crate::repair::scrub::Scrubber;
@@ -66,13 +68,15 @@ struct Common {
     shutdown: Shutdown,
     scrubber: Scrubber,
     copy_limit: CopyLimit,
+    locations: Locations,
     cold_reads: Arc<Semaphore>,
     finished_reads: Arc<AtomicU64>,
 }
 
 /// Recovers the state in `storage`, starts the store's tasks and returns its RPC service.
 ///
-/// `storage` must have been opened with [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES).
+/// `storage` must have been opened with [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES). Without `archive`, the store can reach no
+/// archived message.
 ///
 /// # Errors
 /// Returns a [`StartError`] if the options are invalid, the cluster map does not contain this node, or the
@@ -80,6 +84,7 @@ struct Common {
 pub fn start(
     ctx: NodeContext,
     storage: Arc<dyn Storage>,
+    archive: Option<ArchivePorts>,
     options: Options,
     shutdown: Shutdown,
     registry: &mut Registry,
@@ -113,6 +118,7 @@ pub fn start(
         let common = Common {
             scrubber: scrubber.clone(),
             copy_limit: CopyLimit::new(&ctx),
+            locations: Locations::new(ctx.clone(), archive),
             cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
             finished_reads: Arc::default(),
             options,
@@ -209,6 +215,7 @@ fn start_worker(
     let space = MessageSpace::new(storage.clone(), ctx.map.clone());
     let rpc = RpcContext {
         copy_limit: common.copy_limit.clone(),
+        locations: common.locations.clone(),
         diverged: DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged),
         chunk_disk: ChunkDisk::new(storage.clone(), space.clone()),
         cold_reads: common.cold_reads.clone(),
