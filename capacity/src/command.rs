@@ -15,7 +15,7 @@ use crate::measured::{self, Measured};
 use crate::plan::Plan;
 use crate::report::summary::Summary;
 use crate::report::{self, terminal};
-use crate::trunkline::Fleet;
+use crate::trunkline::{Fleet, Layout};
 
 const YEARS_DEFAULT: u32 = 1_000;
 const SEED_DEFAULT: u64 = 1;
@@ -27,6 +27,7 @@ const NOTES: &str = "A quantity without a flag keeps its value from the inputs. 
 Examples:
   trunkline plan --rate 200/s --message-size 1kB --retention 30d --topics 200
   trunkline plan --datacenters fra,ams,lon --emit cluster >cluster.toml
+  trunkline plan --archive --what-if outage=7d
   trunkline plan --what-if hdd.disk=16TB,peak=3 --details
   trunkline plan --emit inputs >my.toml
   trunkline plan --inputs my.toml --output plan";
@@ -44,6 +45,9 @@ pub struct Args {
     /// Use one machine per datacenter. Fails if the load does not fit
     #[arg(long, conflicts_with_all = ["model", "details", "years", "seed", "output"])]
     compact: bool,
+    /// Keep old messages in an object store, with one location per datacenter
+    #[arg(long)]
+    archive: bool,
     /// Also show all intermediate results, larger loads and simulated failures
     #[arg(long, conflicts_with = "model")]
     details: bool,
@@ -129,7 +133,8 @@ pub fn run(
     let has_details = args.details || args.years.is_some() || args.seed.is_some();
     let needs_simulation = has_details || args.model == Some(Model::Trunkline) || args.output.is_some();
     let years = if needs_simulation { args.years.unwrap_or(YEARS_DEFAULT) } else { 0 };
-    let plan = Plan::new(&inputs, &measured, years, args.seed.unwrap_or(SEED_DEFAULT));
+    let layout = if args.archive { Layout::Archive } else { Layout::Disks };
+    let plan = Plan::new(&inputs, &measured, layout, years, args.seed.unwrap_or(SEED_DEFAULT));
     let overload = overload_of_one_machine(&plan.fleet);
     if let Some(overload) = overload.as_ref().filter(|_| args.compact) {
         return Err(PlanError::Input(format!("--compact: {overload}")));
@@ -139,12 +144,12 @@ pub fn run(
         (Some(kind), _) => args.file(kind, &inputs, &plan.fleet, generate)?,
         (None, Some(Model::Reference)) => terminal::formulas(&plan.reference),
         (None, Some(Model::Trunkline)) => {
-            format!("{}\n{}", terminal::formulas(&plan.trunkline), terminal::year(&plan))
+            format!("{}\n{}", terminal::formulas(plan.selected()), terminal::year(&plan))
         }
         (None, None) if args.compact => {
             format!("{summary}\nAdd `--emit cluster` to describe this cluster.\n")
         }
-        (None, None) if has_details => format!("{summary}\n{}", terminal::both(&plan)),
+        (None, None) if has_details => format!("{summary}\n{}", terminal::comparison(&plan)),
         (None, None) => format!(
             "{summary}\nAdd --details for the calculation, or `--emit cluster` to describe this cluster.\n"
         ),
@@ -176,8 +181,10 @@ impl Args {
     fn check(&self) -> Result<(), PlanError> {
         let is_for_machines = matches!(self.emit, None | Some(FileKind::Cluster | FileKind::Map))
             && matches!(self.platform, None | Some(Platform::Systemd | Platform::Manual));
-        let changes_inputs =
-            self.inputs.is_some() || !self.what_if.is_empty() || self.load != LoadFlags::default();
+        let changes_inputs = self.archive
+            || self.inputs.is_some()
+            || !self.what_if.is_empty()
+            || self.load != LoadFlags::default();
         let problem = if self.platform.is_some() && self.emit != Some(FileKind::Cluster) {
             "--platform needs `--emit cluster`"
         } else if self.compact && !is_for_machines {

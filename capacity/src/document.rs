@@ -49,6 +49,15 @@ impl Document {
         self.values.retain(|key, _| key.split_once('.').is_none_or(|(first, _)| first != section));
     }
 
+    /// Copies the values of a top-level table from `defaults`, except those that this document has.
+    pub(crate) fn complete_section(&mut self, section: &str, defaults: Self) {
+        for (key, value) in defaults.values {
+            if key.split_once('.').is_some_and(|(first, _)| first == section) {
+                self.values.entry(key).or_insert(value);
+            }
+        }
+    }
+
     /// Applies a `KEY=VALUE` override. The key may be a unique suffix: `size` selects `load.message-size`.
     pub(crate) fn apply_override(&mut self, change: &str) -> Result<(), PlanError> {
         let reject = |message: String| Err(PlanError::Input(format!("--what-if: {message}")));

@@ -29,6 +29,7 @@ pub struct Inputs {
     pub(crate) ssd: Machine,
     pub(crate) reference: Reference,
     pub(crate) trunkline: Trunkline,
+    pub(crate) archive: Archive,
     pub(crate) failures: Failures,
 }
 
@@ -121,6 +122,22 @@ pub(crate) struct Trunkline {
 }
 
 #[derive(Clone, Debug)]
+pub(crate) struct Archive {
+    pub(crate) local_retention: Term,
+    pub(crate) outage: Term,
+    pub(crate) object_bytes: Term,
+    pub(crate) object_bytes_min: Term,
+    pub(crate) cache_bytes: Term,
+    pub(crate) sweep_interval: Term,
+    pub(crate) row_bytes: Term,
+    pub(crate) gets_per_old_read: Term,
+    pub(crate) storage_price: Term,
+    pub(crate) put_price: Term,
+    pub(crate) get_price: Term,
+    pub(crate) upload_price: Term,
+}
+
+#[derive(Clone, Debug)]
 pub(crate) struct Failures {
     pub(crate) machine: FailureRate,
     pub(crate) disk: FailureRate,
@@ -147,6 +164,8 @@ impl Inputs {
 
     /// Like [`Self::read`], for a file that is already parsed.
     pub(crate) fn from_document(mut document: Document, changes: &[String]) -> Result<Self, PlanError> {
+        // The keys of this table are optional, because only one layout uses them.
+        document.complete_section("archive", Document::parse(DEFAULT.0, DEFAULT.1)?);
         for change in changes {
             document.apply_override(change)?;
         }
@@ -179,6 +198,7 @@ impl Inputs {
             ssd: Machine::take(document, "ssd"),
             reference: Reference::take(document),
             trunkline: Trunkline::take(document),
+            archive: Archive::take(document),
             failures,
         }
     }
@@ -338,6 +358,26 @@ impl Trunkline {
             chunk: quantity("chunk", Unit::Bytes),
             chunks_uploaded: quantity("chunks-uploaded", Unit::Count),
             chunks_fetched: quantity("chunks-fetched", Unit::Count),
+        }
+    }
+}
+
+impl Archive {
+    fn take(document: &mut Document) -> Self {
+        let mut quantity = |key: &str, unit| document.quantity(&format!("archive.{key}"), unit);
+        Self {
+            local_retention: quantity("local-retention", Unit::Time),
+            outage: quantity("outage", Unit::Time),
+            object_bytes: quantity("object-bytes", Unit::Bytes),
+            object_bytes_min: quantity("object-bytes-min", Unit::Bytes),
+            cache_bytes: quantity("cache-bytes", Unit::Bytes),
+            sweep_interval: quantity("sweep-interval", Unit::Time),
+            row_bytes: quantity("row-bytes", Unit::Bytes),
+            gets_per_old_read: quantity("gets-per-old-read", Unit::Factor),
+            storage_price: quantity("storage-price", Unit::PerByte),
+            put_price: quantity("put-price", Unit::PerRequest),
+            get_price: quantity("get-price", Unit::PerRequest),
+            upload_price: quantity("upload-price", Unit::PerByte),
         }
     }
 }

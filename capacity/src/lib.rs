@@ -8,7 +8,7 @@
 //! - [`Inputs`] and [`Measured`] are read from TOML files whose values have units.
 //! - The models `reference` (Google's solution) and `trunkline` each fill a [`Worksheet`] from the same
 //!   `demand`. They compute with `term`, which records formulas, and `wan`, which has the latency budgets.
-//! - [`Plan`] combines both models, a growth curve and a [`FailureSimulation`].
+//! - [`Plan`] combines the reference, each [`Layout`] of Trunkline, a growth curve and a [`FailureSimulation`].
 //! - `report` renders the plan as text, Markdown and charts. `description` writes it as the description of a
 //!   cluster, and `emit` as Helm values.
 //! - [`SampleLoad`] scales the workload down to one machine and has the [`Prediction`] that a real run is
@@ -43,4 +43,5 @@ pub use plan::{ClusterSize, GrowthPoint, Plan};
 pub use report::summary::Summary;
 pub use sample::{Prediction, SampleLoad};
 pub use sheet::{Line, Section, Worksheet};
+pub use trunkline::Layout;
 pub use year::{Estimate, FailureSimulation, LossEstimate, OutageEstimate};

@@ -98,10 +98,14 @@ fn machines(inputs: &Inputs, demand: &Demand, traffic: [Term; 2], sheet: &mut Wo
     sheet.note("not part of the solution");
 }
 
+/// Returns the period of all prices.
+pub(crate) fn month() -> Term {
+    Term::new("month", 30.0 * 86_400.0, Unit::Time)
+}
+
 /// Writes and returns the monthly price of `bytes_per_second` of WAN traffic.
 pub(crate) fn wan_price(inputs: &Inputs, bytes_per_second: Term, sheet: &mut Worksheet) -> Term {
-    let month = Term::new("month", 30.0 * 86_400.0, Unit::Time);
-    let price = bytes_per_second * month * &inputs.datacenters.link_price;
+    let price = bytes_per_second * month() * &inputs.datacenters.link_price;
     sheet.step("price of WAN traffic", Unit::PerMonth, price)
 }
 

@@ -6,7 +6,7 @@ use crate::error::PlanError;
 use crate::inputs::{self, Inputs};
 use crate::measured::{DELIVERIES_MEASURED, Measured};
 use crate::term::Term;
-use crate::trunkline;
+use crate::trunkline::{self, Layout};
 use crate::unit::Unit;
 
 /// The fraction of the machine's CPU that the cluster should use, which leaves the rest to the load
@@ -110,7 +110,7 @@ fn predict(
     measured.idle_cores = Term::number(0.0);
     measured.cpu_per_message =
         &measured.cpu_per_push + Term::number(DELIVERIES_MEASURED) * &measured.cpu_per_pop;
-    let (plan, _) = trunkline::compute(&inputs, &measured);
+    let (plan, _) = trunkline::compute(&inputs, &measured, Layout::Disks);
     let line = |name: &str| plan.get(name).expect("a line of the plan").value;
     Prediction {
         cores: line("cores used in total"),

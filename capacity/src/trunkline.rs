@@ -1,5 +1,6 @@
 //! The capacity model of Trunkline's design. It also checks limits that the reference solution omits.
 //!
+//! - `archive` computes the time for which messages stay on disks, and the price of an object store.
 //! - `space` computes the disk space, also that of the fullest store.
 //! - `stores` sizes the disks by space and by seeks, and picks the cheaper medium.
 //! - `frontends` sizes the machines of all other services.
@@ -7,6 +8,7 @@
 //! - `latency` computes the latency budget of each operation and ack level.
 //! - `resilience` computes the remaining capacity, the message loss and the repair time after a failure.
 
+mod archive;
 mod frontends;
 mod groups;
 mod latency;
@@ -21,6 +23,15 @@ use crate::reference::wan_price;
 use crate::sheet::{FEASIBLE, Worksheet};
 use crate::term::Term;
 use crate::unit::Unit;
+
+/// The place where a cluster keeps its old messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layout {
+    /// On the stores' disks.
+    Disks,
+    /// In an object store, with one location per datacenter.
+    Archive,
+}
 
 /// The planned deployment, used for the failure simulation and for deployment files. Counts are per
 /// datacenter, and units are seconds and bytes.
@@ -40,6 +51,8 @@ pub(crate) struct Fleet {
     pub(crate) fits: bool,
     /// Whether each store can write its part of the largest topic at peak load.
     pub(crate) keeps_up: bool,
+    /// The bytes in each location. `None` if the cluster does not archive.
+    pub(crate) archived: Option<f64>,
     /// The memory of one store.
     pub(crate) memory: f64,
     /// The part of `memory` that is block cache.
@@ -63,20 +76,24 @@ pub(crate) struct Fleet {
 }
 
 /// Computes the worksheet and the deployment of Trunkline's design.
-pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet) {
+pub(crate) fn compute(inputs: &Inputs, measured: &Measured, layout: Layout) -> (Worksheet, Fleet) {
     let mut sheet = Worksheet::new();
     let demand = demand(inputs, &mut sheet);
     let traffic = traffic(inputs, measured, &demand, &mut sheet);
     sheet.select_section(FEASIBLE);
-    let stores = stores::compute(inputs, measured, &demand, &mut sheet);
+    let archive = (layout == Layout::Archive).then(|| archive::compute(inputs, &demand, &mut sheet));
+    let stores = stores::compute(inputs, measured, &demand, archive.as_ref(), &mut sheet);
     let frontends = frontends::compute(inputs, measured, &demand, &mut sheet);
     let groups = groups::compute(inputs, measured, &demand, &frontends.count, &mut sheet);
     let machines = sheet.line("machines per datacenter", Unit::Count, &frontends.count + &stores.count);
     sheet.line("machines", Unit::Count, machines * &inputs.datacenters.count);
-    let wan = wan_price(inputs, traffic, &mut sheet);
-    let compact_price = inputs.datacenters.count.value * inputs.ssd.price.value + wan.value;
+    let mut services = wan_price(inputs, traffic, &mut sheet);
+    if let Some(archive) = &archive {
+        services = services + &archive.price;
+    }
+    let compact_price = inputs.datacenters.count.value * inputs.ssd.price.value + services.value;
     let frontends_price = &frontends.count * &inputs.datacenters.count * &inputs.ssd.price;
-    sheet.line("price", Unit::PerMonth, &stores.price + frontends_price + wan);
+    sheet.line("price", Unit::PerMonth, &stores.price + frontends_price + services);
     latency::compute(inputs, measured, &stores, &mut sheet);
     let (losses, refill) = resilience::compute(inputs, measured, &demand, &stores, &frontends, &mut sheet);
     let (ssd, design) = (&inputs.ssd, &inputs.trunkline);
@@ -91,6 +108,7 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
         stored: stores.fullest.value,
         fits: stores.fits,
         keeps_up: stores.keeps_up,
+        archived: archive.map(|archive| archive.stored.value),
         memory: stores.memory.value,
         cache: stores.cache.value,
         cores: frontends.cores.value,

@@ -21,6 +21,7 @@ pub(crate) enum Unit {
     PerYear,
     PerMonth,
     PerByte,
+    PerRequest,
 }
 
 type Scale = [(&'static str, f64)];
@@ -70,6 +71,7 @@ const RATE: &Scale =
     &[("/s", 1.0), ("/min", 1.0 / 60.0), ("/h", 1.0 / 3_600.0), ("/day", 1.0 / DAY), ("/year", 1.0 / YEAR)];
 const MONEY: &Scale = &[("USD/month", 1.0), ("USD/year", 1.0 / 12.0)];
 const TARIFF: &Scale = &[("USD/GB", 1e-9), ("USD/TB", 1e-12)];
+const REQUEST_TARIFF: &Scale = &[("USD/thousand", 1e-3), ("USD/million", 1e-6)];
 
 impl Unit {
     /// Returns the accepted suffixes and their scale factors.
@@ -83,6 +85,7 @@ impl Unit {
             PerSecond | PerDay | PerYear => RATE,
             PerMonth => MONEY,
             PerByte => TARIFF,
+            PerRequest => REQUEST_TARIFF,
         }
     }
 
@@ -101,6 +104,7 @@ impl Unit {
             PerYear => "how often it happens, such as \"0.04 /year\"",
             PerMonth => "a price such as \"300 USD/month\"",
             PerByte => "a price such as \"0.02 USD/GB\"",
+            PerRequest => "a price such as \"0.4 USD/million\"",
         }
     }
 
@@ -123,7 +127,7 @@ impl Unit {
             Count => number >= 1.0 && number.fract() == 0.0,
             Share => (0.0..=1.0).contains(&number),
             // Zero means that an event never happens or costs nothing.
-            PerYear | PerMonth | PerByte => number >= 0.0,
+            PerYear | PerMonth | PerByte | PerRequest => number >= 0.0,
             _ => number > 0.0,
         };
         (is_possible && number <= MAX).then_some(number)
@@ -151,6 +155,7 @@ impl Unit {
             PerYear => format!("{} /year", format_number(value * YEAR)),
             PerMonth => format!("{} USD/month", format_number(value)),
             PerByte => format!("{} USD/GB", format_number(value * 1e9)),
+            PerRequest => format!("{} USD/million", format_number(value * 1e6)),
         }
     }
 }
@@ -213,6 +218,7 @@ mod tests {
             (PerYear, "0.04 /year"),
             (PerMonth, "300 USD/month"),
             (PerByte, "0.02 USD/GB"),
+            (PerRequest, "0.4 USD/million"),
         ] {
             assert_eq!(unit.parse(text).map(|value| unit.show(value)).as_deref(), Some(text), "{unit:?}");
         }

@@ -14,6 +14,7 @@ pub(crate) const PRICE: &str = "price.svg";
 const SIZE: (u32, u32) = (860, 480);
 const REFERENCE_COLOR: RGBColor = RGBColor(176, 96, 16);
 const TRUNKLINE_COLOR: RGBColor = RGBColor(16, 96, 160);
+const ARCHIVE_COLOR: RGBColor = RGBColor(16, 128, 64);
 
 /// Returns the SVG contents of [`MACHINES`] and [`PRICE`].
 pub(crate) fn draw(plan: &Plan) -> Result<[String; 2], Box<dyn Error>> {
@@ -30,13 +31,15 @@ fn chart(
     x: fn(&GrowthPoint) -> f64,
     y: fn(&ClusterSize) -> f64,
 ) -> Result<String, Box<dyn Error>> {
-    let [reference, trunkline] =
-        [|point: &GrowthPoint| point.reference, |point: &GrowthPoint| point.trunkline].map(
-            |size: fn(&GrowthPoint) -> ClusterSize| {
-                plan.growth.iter().map(|at| (x(at), y(&size(at)))).collect::<Vec<_>>()
-            },
-        );
-    let all = || reference.iter().chain(&trunkline);
+    let curve = |size: fn(&GrowthPoint) -> ClusterSize| -> Vec<_> {
+        plan.growth.iter().map(|at| (x(at), y(&size(at)))).collect()
+    };
+    let curves = [
+        ("reference", REFERENCE_COLOR, curve(|point| point.reference)),
+        ("trunkline", TRUNKLINE_COLOR, curve(|point| point.trunkline)),
+        ("trunkline with an object store", ARCHIVE_COLOR, curve(|point| point.archive)),
+    ];
+    let all = || curves.iter().flat_map(|(_, _, points)| points);
     let range = |of: fn(&(f64, f64)) -> f64| {
         let min = all().map(of).fold(f64::INFINITY, f64::min);
         min..all().map(of).fold(min * 10.0, f64::max)
@@ -59,10 +62,7 @@ fn chart(
             .y_label_formatter(&|value| format_number(*value))
             .light_line_style(WHITE)
             .draw()?;
-        for (name, color, points) in [
-            ("reference", REFERENCE_COLOR, reference.clone()),
-            ("trunkline", TRUNKLINE_COLOR, trunkline.clone()),
-        ] {
+        for (name, color, points) in curves.clone() {
             chart
                 .draw_series(LineSeries::new(points, color.stroke_width(2)))?
                 .label(name)

@@ -25,6 +25,9 @@ pub struct Summary {
     stores_per_datacenter: u32,
     frontends_per_datacenter: u32,
     store_medium: &'static str,
+    /// Absent if the cluster does not archive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    archived_bytes_per_datacenter: Option<f64>,
     fits_one_machine_per_datacenter: bool,
     usd_per_month: f64,
     buckets: u32,
@@ -55,6 +58,7 @@ impl Summary {
             stores_per_datacenter: count(fleet.stores),
             frontends_per_datacenter: count(fleet.frontends),
             store_medium: fleet.medium,
+            archived_bytes_per_datacenter: fleet.archived.map(f64::round),
             fits_one_machine_per_datacenter: fleet.fits_one_machine,
             usd_per_month: line(plan, "price").value.round_ties_even(),
             buckets: count(inputs.trunkline.buckets.value),
@@ -84,7 +88,7 @@ impl fmt::Display for Summary {
 }
 
 fn line<'a>(plan: &'a Plan, name: &str) -> &'a Line {
-    plan.trunkline.get(name).expect("a line that every plan has")
+    plan.selected().get(name).expect("a line that every plan has")
 }
 
 /// Formats a number with its noun, which has a regular plural.
@@ -120,10 +124,11 @@ fn describe(number: f64, noun: &str, machine: &Machine) -> String {
 
 fn compact_machines(inputs: &Inputs, plan: &Plan) -> String {
     format!(
-        "Trunkline needs {}, at {}. Each datacenter has:\n{}The loss of that machine is the loss of its datacenter.\n",
+        "Trunkline needs {}, at {}. Each datacenter has:\n{}{}The loss of that machine is the loss of its datacenter.\n",
         counted(inputs.datacenters.count.value, "machine"),
         Unit::PerMonth.show(plan.fleet.compact_price),
         describe(1.0, "machine", &inputs.ssd),
+        location(inputs, plan),
     )
 }
 
@@ -131,17 +136,38 @@ fn machines(inputs: &Inputs, plan: &Plan) -> String {
     let fleet = &plan.fleet;
     let store = if fleet.medium == inputs.hdd.name { &inputs.hdd } else { &inputs.ssd };
     let mut text = format!(
-        "Trunkline needs {} machines, at {}. Each datacenter has:\n{}{}{}\n",
+        "Trunkline needs {} machines, at {}. Each datacenter has:\n{}{}{}{}\n",
         line(plan, "machines").shown,
         line(plan, "price").shown,
         describe(fleet.stores, "store", store),
         describe(fleet.frontends, "frontend", &inputs.ssd),
+        location(inputs, plan),
         tolerance(inputs, plan),
     );
     if fleet.fits_one_machine {
         text += "This load also fits on one machine per datacenter (--compact).\nThe loss of that machine is then the loss of its datacenter.\n";
     }
-    text
+    text + &cheaper_layout(plan)
+}
+
+/// Describes a datacenter's location, if the cluster archives.
+fn location(inputs: &Inputs, plan: &Plan) -> String {
+    let Some(bytes) = plan.fleet.archived else { return String::new() };
+    format!(
+        "  a location in an object store, with {}\nThe disks outlast an outage of a location or a datacenter of {}.\n",
+        Unit::Bytes.show(bytes),
+        Unit::Time.show(inputs.archive.outage.value),
+    )
+}
+
+/// Suggests an object store, if the load fits with one and that costs less than the selected layout.
+fn cheaper_layout(plan: &Plan) -> String {
+    let [machines, price, fullest] = ["machines", "price", "fullest store"]
+        .map(|name| plan.archive.get(name).expect("a line that every plan has"));
+    if fullest.holds != Some(true) || price.value >= line(plan, "price").value {
+        return String::new();
+    }
+    format!("With an object store (--archive), it needs {} machines, at {}.\n", machines.shown, price.shown)
 }
 
 fn tolerance(inputs: &Inputs, plan: &Plan) -> &'static str {

@@ -8,16 +8,22 @@ use crate::year::HITS_MIN;
 /// A table's headings and rows.
 pub(super) type Table<const N: usize> = ([&'static str; N], Vec<[String; N]>);
 
-/// Pairs the lines of both models by name, under each question. A line that only one model has stays before
-/// the next shared line.
-pub(super) fn side_by_side(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)> {
+/// Returns the name of each line with its values in the reference, on disks and with an object store, under each question.
+/// A line that only the reference has stays before the next shared line.
+pub(super) fn side_by_side(plan: &Plan) -> Vec<(&'static str, Vec<[String; 4]>)> {
     let mut questions = Vec::new();
-    for (ours, theirs) in plan.trunkline.sections.iter().zip(&plan.reference.sections) {
+    // The layout with an object store has every line of the other one.
+    for (ours, theirs) in plan.archive.sections.iter().zip(&plan.reference.sections) {
         let shown =
             |sheet: &Worksheet, name: &str| sheet.get(name).map_or(String::new(), |line| line.shown.clone());
         let row = |line: &Line| {
             let name = &line.name;
-            [name.clone(), shown(&plan.reference, name), shown(&plan.trunkline, name)]
+            [
+                name.clone(),
+                shown(&plan.reference, name),
+                shown(&plan.trunkline, name),
+                shown(&plan.archive, name),
+            ]
         };
         let mut rows = Vec::new();
         let mut left = theirs.lines.iter().filter(|line| !line.is_step);
@@ -34,20 +40,30 @@ pub(super) fn side_by_side(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)>
 }
 
 /// Returns the growth table, with one row per factor of ten.
-pub(super) fn growth(plan: &Plan) -> Table<6> {
+pub(super) fn growth(plan: &Plan) -> Table<8> {
     let row = |point: &GrowthPoint| {
-        let ours = |value| if point.fits { format_number(value) } else { "does not fit".to_owned() };
+        let ours = |value, fits: bool| if fits { format_number(value) } else { "does not fit".to_owned() };
         [
             format_number(point.topics),
             Unit::PerSecond.show(point.pushed),
             format_number(point.reference.machines),
-            ours(point.trunkline.machines),
+            ours(point.trunkline.machines, point.fits),
+            ours(point.archive.machines, point.archive_fits),
             format_number(point.reference.price),
-            ours(point.trunkline.price),
+            ours(point.trunkline.price, point.fits),
+            ours(point.archive.price, point.archive_fits),
         ]
     };
-    let headings =
-        ["topics", "pushed", "machines: reference", "trunkline", "USD/month: reference", "trunkline"];
+    let headings = [
+        "topics",
+        "pushed",
+        "machines: reference",
+        "trunkline",
+        "archive",
+        "USD/month: reference",
+        "trunkline",
+        "archive",
+    ];
     (headings, plan.growth.iter().step_by(STEPS_PER_DECADE.into()).map(row).collect())
 }
 

@@ -7,18 +7,23 @@ use super::tables;
 use crate::plan::Plan;
 use crate::sheet::Worksheet;
 
-/// Renders both models side by side, the growth table and the failure simulation.
-pub(crate) fn both(plan: &Plan) -> String {
+/// Renders the three designs side by side, the growth table and the failure simulation.
+pub(crate) fn comparison(plan: &Plan) -> String {
     let mut rows = Vec::new();
     for (question, lines) in tables::side_by_side(plan) {
-        rows.push([question.to_owned(), String::new(), String::new()]);
-        rows.extend(lines.into_iter().map(|[name, theirs, ours]| [format!("  {name}"), ours, theirs]));
+        rows.push([question.to_owned(), String::new(), String::new(), String::new()]);
+        rows.extend(
+            lines
+                .into_iter()
+                .map(|[name, theirs, disks, archive]| [format!("  {name}"), disks, archive, theirs]),
+        );
     }
     let (headings, growth) = tables::growth(plan);
     [
-        "For comparison, `reference` is the design from Google's SRE Classroom, sized for the same load.\n"
+        "`trunkline` keeps all messages on disks, and `archive` keeps old ones in an object store (--archive).\n\
+         For comparison, `reference` is the design from Google's SRE Classroom, sized for the same load.\n"
             .to_owned(),
-        table(["", "trunkline", "reference"], rows, false),
+        table(["", "trunkline", "archive", "reference"], rows, false),
         table(headings, growth, true),
         year(plan),
         "The reference totals are Google's. Derivations that its solution omits are reconstructed.\n\

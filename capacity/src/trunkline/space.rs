@@ -6,6 +6,7 @@
 
 use std::iter::successors;
 
+use super::archive::TimeOnDisk;
 use super::groups::ordering_groups;
 use crate::demand::Demand;
 use crate::inputs::{Inputs, Machine};
@@ -23,6 +24,8 @@ const SEARCH_STEP: f64 = 1.005;
 /// The disk space that the load needs, including garbage and messages that expire late.
 pub(super) struct Space<'a> {
     inputs: &'a Inputs,
+    /// The time for which a message of the largest topic is on disk.
+    largest_time: Term,
     /// The bytes on the disks of one datacenter, without `excess`.
     total: Term,
     /// The bytes of one copy of a message.
@@ -45,6 +48,7 @@ impl<'a> Space<'a> {
         inputs: &'a Inputs,
         measured: &Measured,
         demand: &Demand,
+        time: &TimeOnDisk,
         sheet: &mut Worksheet,
     ) -> Self {
         let (load, design, one) = (&inputs.load, &inputs.trunkline, Term::number(1.0));
@@ -52,18 +56,20 @@ impl<'a> Space<'a> {
             + &measured.index_per_message
             + &design.batch_overhead / &design.messages_per_batch;
         let live = sheet.step("live bytes per message", Unit::Bytes, live);
-        let messages = &demand.pushed * &load.retention * &inputs.datacenters.copies;
+        let messages = &demand.pushed * &time.average_topic * &inputs.datacenters.copies;
         sheet.line("storage per datacenter", Unit::Bytes, &messages * &live);
         let per_message = live * (&one + &design.late_expiry) * (&one + &design.garbage_allowance);
         let per_message = sheet.step("disk space per message", Unit::Bytes, per_message);
         let total = sheet.line("disk space per datacenter", Unit::Bytes, messages * &per_message);
         sheet.note("with garbage, and with messages that expire late");
-        let excess = (load.largest_topic_rate() - &load.messages_per_topic) * &load.retention * &per_message;
+        let largest_time = time.largest_topic.clone();
+        let excess = (load.largest_topic_rate() - &load.messages_per_topic) * &largest_time * &per_message;
         let excess = sheet.step("excess of the largest topic", Unit::Bytes, excess);
         sheet.note("one copy of all its partitions");
         // All partitions of a topic are in the buckets of one ordering group.
         let group_buckets = (design.buckets.value / ordering_groups(inputs, demand).value).floor().max(1.0);
-        Self { inputs, total, per_message, excess, topic_buckets: load.partitions.min(group_buckets) }
+        let topic_buckets = load.partitions.min(group_buckets);
+        Self { inputs, largest_time, total, per_message, excess, topic_buckets }
     }
 
     /// Returns the bytes on the disks of one datacenter.
@@ -107,7 +113,7 @@ impl<'a> Space<'a> {
         let even_topics = &self.total / count * imbalance;
         let bytes = &even_topics + &self.excess * &topic_share;
         let bytes = sheet.at_most("fullest store", Unit::Bytes, bytes, &usable);
-        let room = (usable - even_topics) / (&load.retention * &self.per_message * &topic_share);
+        let room = (usable - even_topics) / (&self.largest_time * &self.per_message * &topic_share);
         let rate = (&load.messages_per_topic + room).max(Term::number(0.0));
         sheet.at_least("largest topic that fits", Unit::PerDay, rate, &load.largest_topic_rate());
         FullestStore { bytes, topic_share }

@@ -1,5 +1,6 @@
 //! Computes the number of stores and chooses their disk type.
 
+use super::archive::{Archive, TimeOnDisk};
 use super::space::{FullestStore, Space};
 use crate::demand::Demand;
 use crate::inputs::{Inputs, Machine};
@@ -48,11 +49,14 @@ pub(super) fn compute<'a>(
     inputs: &'a Inputs,
     measured: &Measured,
     demand: &Demand,
+    archive: Option<&Archive>,
     sheet: &mut Worksheet,
 ) -> Stores<'a> {
     let (load, datacenters) = (&inputs.load, &inputs.datacenters);
     let (one, others) = (Term::number(1.0), datacenters.surviving());
-    let space = Space::compute(inputs, measured, demand, sheet);
+    let whole_retention = TimeOnDisk::whole_retention(inputs);
+    let time_on_disk = archive.map_or(&whole_retention, |archive| &archive.time_on_disk);
+    let space = Space::compute(inputs, measured, demand, time_on_disk, sheet);
     let old = &one - &load.recent_reads;
     let reads = sheet.step("disk reads per datacenter", Unit::PerSecond, &demand.popped_peak * old / &others);
     sheet.note("while one datacenter is down");
@@ -72,7 +76,8 @@ pub(super) fn compute<'a>(
     sheet.line("random reads per disk without the cache", Unit::PerSecond, all);
     let [records, commit_interval] =
         commits(demand, &datacenters.copies, [&remaining, &reads, &commit], machine, sheet);
-    let [memory, cache] = memory(inputs, measured, demand, [&count, &(&fullest / &space.per_message)], sheet);
+    let [memory, cache] =
+        memory(inputs, measured, demand, archive, [&count, &(&fullest / &space.per_message)], sheet);
     let write_rate = (&machine.throughput / &measured.written_per_payload).min(machine.network.clone());
     let write_rate = sheet.step("write throughput per store", Unit::BytesPerSecond, write_rate);
     sheet.note("sorting pauses at this rate");
@@ -193,6 +198,7 @@ fn memory(
     inputs: &Inputs,
     measured: &Measured,
     demand: &Demand,
+    archive: Option<&Archive>,
     [count, messages]: [&Term; 2],
     sheet: &mut Worksheet,
 ) -> [Term; 2] {
@@ -202,7 +208,10 @@ fn memory(
     let cache = sheet.step("block cache per store", Unit::Bytes, &filters + &inputs.trunkline.cache);
     sheet.note("the setting storage.block-cache, which --emit writes");
     let recent = &demand.pushed_peak * &load.message_size * &load.recent * copies / count;
-    let memory = &measured.cluster_memory + &cache + recent;
+    let mut memory = &measured.cluster_memory + &cache + recent;
+    if let Some(archive) = archive {
+        memory = memory + &inputs.archive.cache_bytes + &archive.rows * copies / count;
+    }
     let memory = sheet.at_most("memory per store", Unit::Bytes, memory, &inputs.hdd.memory);
     sheet.note("the process, its block cache, and recent messages");
     [memory, cache]

@@ -28,12 +28,13 @@ fn root() -> &'static Path {
 }
 
 #[test]
-fn details_show_both_models() {
+fn details_show_all_three_designs() {
     let text = plan("--details --years 1").expect("a plan");
     let machines = text.lines().find(|line| line.trim_start().starts_with("machines  ")).expect("a line");
     let counts: Vec<_> = machines.split_whitespace().collect();
-    let ["machines", ours, "90"] = counts[..] else { panic!("{text}") };
+    let ["machines", ours, archive, "90"] = counts[..] else { panic!("{text}") };
     assert!(text.contains(&format!("Trunkline needs {ours} machines")), "{text}");
+    assert!(text.contains(&format!("(--archive), it needs {archive} machines")), "{text}");
 }
 
 #[test]
@@ -183,9 +184,9 @@ fn with_current_results(page: &str) -> String {
                 ["stores_per_datacenter", "frontends_per_datacenter", "machines"].map(|key| &result[key]);
             let medium = result["store_medium"].as_str().expect("a medium").to_uppercase();
             current += &format!("| `--{flags}` | {stores} with {medium}s | {frontends} | {machines} |\n");
-        } else if line == "$ trunkline plan" {
+        } else if let Some(flags @ ("" | " --archive")) = line.strip_prefix("$ trunkline plan") {
             lines.by_ref().find(|line| *line == "```");
-            current += &format!("{line}\n{}```\n", output("").expect("a plan").summary);
+            current += &format!("{line}\n{}```\n", output(flags).expect("a plan").summary);
         } else {
             current += &format!("{line}\n");
         }

@@ -37,7 +37,7 @@ fn file_error_names_key_and_expectation() {
         (
             "[objectives]",
             "[aims]",
-            "aims.freshness is unknown, expected one of the sections datacenters, failures, load, machines.hdd, \
+            "aims.freshness is unknown, expected one of the sections archive, datacenters, failures, load, machines.hdd, \
              machines.ssd, objectives, reference, round-trips.exercise, round-trips.measured, trunkline"
                 .into(),
         ),

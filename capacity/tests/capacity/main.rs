@@ -1,5 +1,6 @@
 //! Tests of the capacity planner and its command line.
 
+mod archive;
 mod command;
 mod emit;
 mod inputs;

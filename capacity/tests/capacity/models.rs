@@ -1,7 +1,7 @@
 //! Checks the numbers that the models compute.
 
 use proptest::prelude::*;
-use trunkline_capacity::{DEFAULT_INPUTS, Inputs, Measured, Plan, Worksheet};
+use trunkline_capacity::{DEFAULT_INPUTS, Inputs, Layout, Measured, Plan, Worksheet};
 use trunkline_types::limits;
 
 /// Fixed constants, so that new measurements do not break the tests.
@@ -12,13 +12,13 @@ pub(crate) fn plan(changes: &[String]) -> Plan {
 }
 
 /// Simulates the failures of `years` years. With 0, it computes only the sizes and prices.
-fn plan_with_years(changes: &[String], years: u32) -> Plan {
+pub(crate) fn plan_with_years(changes: &[String], years: u32) -> Plan {
     let inputs = Inputs::read(DEFAULT_INPUTS.0, DEFAULT_INPUTS.1, changes).expect("inputs");
     let measured = Measured::read("measured.toml", MEASURED).expect("constants");
-    Plan::new(&inputs, &measured, years, 1)
+    Plan::new(&inputs, &measured, Layout::Disks, years, 1)
 }
 
-fn shown<'a>(sheet: &'a Worksheet, name: &str) -> &'a str {
+pub(crate) fn shown<'a>(sheet: &'a Worksheet, name: &str) -> &'a str {
     &sheet.get(name).unwrap_or_else(|| panic!("there is no line {name}")).shown
 }
 
@@ -163,7 +163,7 @@ fn messages_of_a_batch_share_its_overhead() {
 fn simulated_loss_matches_formulas() {
     let inputs = Inputs::read(DEFAULT_INPUTS.0, DEFAULT_INPUTS.1, &[]).expect("inputs");
     let measured = Measured::read("measured.toml", MEASURED).expect("constants");
-    let plan = Plan::new(&inputs, &measured, 300, 1);
+    let plan = Plan::new(&inputs, &measured, Layout::Disks, 300, 1);
     let year = plan.year.expect("a year");
     let lost = |level: &str| year.losses.iter().find(|loss| loss.operation == level).expect(level).lost;
     for (level, formula) in [("push NONE", "lost at NONE"), ("push LOCAL", "lost at LOCAL")] {
@@ -237,7 +237,7 @@ fn keys(text: &str) -> Vec<String> {
 fn formula_names_are_defined() {
     let (page, plan) = (include_str!("../../../docs/capacity.md"), plan(&[]));
     let keys = [DEFAULT_INPUTS.1, MEASURED].map(keys).concat();
-    for sheet in [&plan.reference, &plan.trunkline] {
+    for sheet in [&plan.reference, &plan.trunkline, &plan.archive] {
         for line in sheet.lines() {
             for name in names(&line.formula) {
                 let is_documented = page.contains(&format!("| {name} |"));
@@ -260,6 +260,7 @@ fn more_topics_never_need_fewer_machines() {
     for pair in growth.windows(2) {
         assert!(pair[0].reference.machines <= pair[1].reference.machines, "{pair:?}");
         assert!(pair[0].trunkline.machines <= pair[1].trunkline.machines, "{pair:?}");
+        assert!(pair[0].archive.machines <= pair[1].archive.machines, "{pair:?}");
     }
 }
 
