@@ -7,12 +7,14 @@ use tokio::sync::watch;
 use trunkline_ports::{Batching, Identity, Load, NodeContext, Traces};
 use trunkline_rpc::{Authentication, DataAccessLog, Router};
 use trunkline_types::access::{AccessPolicy, Grant, Permission, Principal};
+use trunkline_types::archive::ArchiveLocation;
 use trunkline_types::{
     ClusterId, ClusterMap, Datacenter, DatacenterName, FeatureState, FeatureVersion, Incarnation, Node,
     NodeId, Role, SupportedVersions, hash64,
 };
 
 use crate::network::SimulatedNetwork;
+use crate::objects::url_of;
 use crate::process::SimulatedProcess;
 
 /// Builds a cluster map for tests.
@@ -117,6 +119,16 @@ impl MapBuilder {
     #[must_use]
     pub fn groups(mut self, ordering: u16, position: u16) -> Self {
         (self.map.ordering_groups, self.map.position_groups) = (ordering, position);
+        self
+    }
+
+    /// Gives each datacenter a location of its own, at [`url_of`] its name.
+    #[must_use]
+    pub fn archive(mut self) -> Self {
+        for datacenter in &self.map.datacenters {
+            let location = ArchiveLocation { url: url_of(&datacenter.name.0), since: 1, previous_url: None };
+            self.map.archive.insert(datacenter.name.clone(), location);
+        }
         self
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use trunkline_ports::objects::ArchivePorts;
 use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
 use trunkline_rpc::Router;
 
@@ -18,6 +19,11 @@ pub trait PortHooks: Send + Sync {
     /// Wraps the node's storage port.
     fn storage(&self, _identity: &Identity, storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
         storage
+    }
+
+    /// Wraps a store's object stores and keys.
+    fn archive(&self, _identity: &Identity, archive: ArchivePorts) -> ArchivePorts {
+        archive
     }
 
     /// Wraps the node's consensus port.

@@ -10,6 +10,7 @@
 //! - [`machine`]: an optional core that processes share, on which their tasks take time.
 //! - [`network`]: the transport port, with latency, bandwidth, partitions, refused connections and resets.
 //! - [`storage`]: an in-memory storage port. A crash loses a random suffix of the unsynced writes.
+//! - [`objects`]: in-memory object stores, with latency, outages and damage, and the keys of their objects.
 //! - [`consensus`]: an in-memory consensus port that applies entries to all members immediately.
 //! - [`fakes`]: scripted public endpoints and webhooks.
 //! - [`hooks`]: hooks that wrap a node's ports.
@@ -29,6 +30,7 @@ pub mod hooks;
 pub mod load;
 pub mod machine;
 pub mod network;
+pub mod objects;
 pub mod process;
 pub mod random;
 pub mod storage;
@@ -43,6 +45,7 @@ pub use hooks::{NoHooks, PortHooks};
 pub use load::Load;
 pub use machine::Machine;
 pub use network::SimulatedNetwork;
+pub use objects::{MemoryLocation, MemoryObjects};
 pub use process::SimulatedProcess;
 pub use random::Random;
 pub use storage::{MemoryStorage, Visibility};

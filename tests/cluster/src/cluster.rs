@@ -16,7 +16,8 @@ use trunkline_node::{MapCache, Stage};
 use trunkline_ports::{DiskFill, Identity};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
-    Client, Machine, MemoryStorage, Random, SimulatedNode, SimulatedProcess, eventually, fixture,
+    Client, Machine, MapBuilder, MemoryObjects, MemoryStorage, Random, SimulatedNode, SimulatedProcess,
+    eventually, fixture,
 };
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, SupportedVersions, hash64};
 
@@ -45,6 +46,7 @@ pub struct Cluster {
     pub options: Options,
     nodes: BTreeMap<String, Node>,
     disks: BTreeMap<String, Disk>,
+    objects: MemoryObjects,
     running: BTreeMap<String, RunningNode>,
     /// The nodes whose machines were removed. Their names can be used again.
     removed: BTreeSet<String>,
@@ -161,6 +163,12 @@ impl Cluster {
         Self::start_with(world, map, Arc::new(NoHooks), Options::default()).await
     }
 
+    /// Like [`Self::start`], with a location for each datacenter and [`Options::with_small_objects`].
+    pub async fn start_archiving(world: &World, builder: MapBuilder) -> Self {
+        let options = Options::default().with_small_objects();
+        Self::start_with(world, &builder.archive().build(), Arc::new(NoHooks), options).await
+    }
+
     /// Like [`Self::start`], with `hooks` and `options` for every node.
     pub async fn start_with(
         world: &World,
@@ -187,6 +195,7 @@ impl Cluster {
             options,
             disks: nodes.iter().map(|node| (node.name.clone(), disk(&node.name))).collect(),
             nodes: nodes.into_iter().map(|node| (node.name.clone(), node)).collect(),
+            objects: MemoryObjects::new(&world.random),
             running: BTreeMap::new(),
             removed: BTreeSet::new(),
             clock_offsets_ms: BTreeMap::new(),
@@ -318,6 +327,11 @@ impl Cluster {
         &self.disks[name].storage
     }
 
+    /// Returns the object stores. The stores use them only if the map has locations.
+    pub fn objects(&self) -> &MemoryObjects {
+        &self.objects
+    }
+
     /// Replaces a node's storage, from its next start on.
     pub fn replace_disk(&mut self, name: &str, storage: MemoryStorage) {
         self.disks.get_mut(name).expect("every node has a disk").storage = storage;
@@ -384,6 +398,7 @@ impl Cluster {
             listener: started.listener(),
             hooks: self.hooks.clone(),
             options: self.options.clone(),
+            objects: self.objects.clone(),
             map: disk.map.clone(),
             is_copy: disk.is_copy.clone(),
             gateways: self.gateways.clone(),
@@ -504,15 +519,17 @@ impl Cluster {
         }
     }
 
-    /// Cuts all links between `datacenter` and the other datacenters.
+    /// Cuts all links between `datacenter` and the other datacenters, including those to their locations.
     pub fn cut_off(&self, datacenter: &str) {
         self.world.network.cut(&Side::datacenter(datacenter), &Side::Others);
+        self.objects.cut_off(datacenter);
         self.world.log(format_args!("{datacenter} is cut off"));
     }
 
     /// Removes all network faults.
     pub fn heal(&self) {
         self.world.network.heal_all();
+        self.objects.reconnect();
         self.world.log("healed");
     }
 

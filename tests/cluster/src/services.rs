@@ -9,7 +9,7 @@ use trunkline_cluster::{Service, Shutdown};
 use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_rpc::Router;
 use trunkline_testkit::MemoryCluster;
-use trunkline_types::ClusterMap;
+use trunkline_types::{ByteSize, ClusterMap};
 
 /// When the nodes of a cluster that has a WAN wait for ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,6 +66,17 @@ pub struct Options {
 }
 
 impl Options {
+    /// Lets the stores archive even one message, in objects of 16 KiB, and take over and sweep within seconds. A topic still
+    /// needs a short `local_retention_age`.
+    #[must_use]
+    pub fn with_small_objects(mut self) -> Self {
+        let archive = &mut self.message_store.archive;
+        (archive.object_bytes, archive.object_bytes_min) = (ByteSize::kib(16), ByteSize(1));
+        archive.takeover_delay = Duration::from_secs(2);
+        archive.sweep_interval = Duration::from_secs(5);
+        self
+    }
+
     /// Returns the options of a node that polls `seeds` for the cluster map.
     pub(crate) fn for_node(&self, seeds: Vec<String>) -> trunkline_node::Options {
         let pop_auth = trunkline_pop::AuthSettings {

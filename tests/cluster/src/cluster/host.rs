@@ -10,9 +10,9 @@ use tokio::time::sleep;
 use trunkline_cluster::{Service, Shutdown};
 use trunkline_node::{Host, RaftLogs, ServicePorts, StartError};
 use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
-use trunkline_testkit::SimulatedProcess;
 use trunkline_testkit::fixture::Listener;
-use trunkline_types::MutexExt as _;
+use trunkline_testkit::{MemoryObjects, SimulatedProcess};
+use trunkline_types::{MutexExt as _, Role};
 
 use super::gateways::Gateways;
 use super::map_store::StoredMap;
@@ -25,6 +25,7 @@ pub(super) struct SimulatedHost {
     pub(super) listener: Listener,
     pub(super) hooks: Arc<dyn PortHooks>,
     pub(super) options: Options,
+    pub(super) objects: MemoryObjects,
     pub(super) map: StoredMap,
     pub(super) is_copy: watch::Sender<bool>,
     pub(super) gateways: Gateways,
@@ -37,7 +38,10 @@ impl Host for SimulatedHost {
         self.options.ticks.apply_to(&ctx.batching);
         let ctx = self.hooks.ctx(ctx);
         let storage = storage.map(|storage| self.hooks.storage(&ctx.identity, storage));
-        ServicePorts { ctx, storage, webhooks: self.options.webhooks.clone(), metrics: Registry::default() }
+        let archive = (ctx.identity.role == Role::MessageStore)
+            .then(|| self.hooks.archive(&ctx.identity, self.objects.ports(&ctx.identity.datacenter)));
+        let webhooks = self.options.webhooks.clone();
+        ServicePorts { ctx, storage, archive, webhooks, metrics: Registry::default() }
     }
 
     /// Serves the internal and the public handlers at the node's one address.

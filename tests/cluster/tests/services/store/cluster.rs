@@ -6,7 +6,7 @@ use trunkline_api::admin_v1::{ReplicationStatus, StoreStatus};
 use trunkline_api::method::Unary;
 use trunkline_ports::NodeContext;
 use trunkline_test_cluster::services;
-use trunkline_testkit::MemoryStorage;
+use trunkline_testkit::{MemoryObjects, MemoryStorage};
 use trunkline_types::{BucketTable, ClusterMap, Node, NodeId, Placement};
 use trunkline_wire::internal::store_change_service::POLL_STORE;
 use trunkline_wire::internal::store_service::{APPEND, DESCRIBE_TOPICS, FIND_KEY, FIND_TIME, READ, RESOLVE};
@@ -59,8 +59,33 @@ impl Cluster {
         for store in harness.map.nodes_of(Role::MessageStore) {
             harness.machines.replace_disk(&store.name, MemoryStorage::new().with_sync_latency(sync));
         }
+        Self::start_in(harness).await
+    }
+
+    /// Starts a cluster that has a location for each datacenter, and [`services::Options::with_small_objects`].
+    pub(crate) async fn archiving(builder: MapBuilder) -> Self {
+        Self::archiving_with(builder, |_, _| {}).await
+    }
+
+    /// Like [`Self::archiving`]. Before the start, `prepare` can change the stores' options and the object stores.
+    pub(crate) async fn archiving_with(
+        builder: MapBuilder,
+        prepare: impl FnOnce(&mut Options, &MemoryObjects),
+    ) -> Self {
+        let options = services::Options::default().with_small_objects();
+        let mut harness = Harness::new(Role::MessageStore, builder.archive().build(), options).await;
+        let objects = harness.machines.objects().clone();
+        prepare(&mut harness.machines.options.message_store, &objects);
+        Self::start_in(harness).await
+    }
+
+    async fn start_in(mut harness: Harness) -> Self {
         harness.start_roles(&[Role::MessageId, Role::MessageStore]).await;
         Self { harness, replaced: Vec::new() }
+    }
+
+    pub(crate) fn objects(&self) -> &MemoryObjects {
+        self.machines.objects()
     }
 
     pub(crate) fn node(&self, name: &str) -> &Node {
