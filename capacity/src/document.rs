@@ -23,8 +23,7 @@ pub(crate) struct Document {
 impl Document {
     pub(crate) fn parse(file: &str, text: &str) -> Result<Self, PlanError> {
         let table: Table = text.parse().map_err(|error: toml::de::Error| {
-            let before = error.span().map_or("", |span| text.get(..span.start).unwrap_or_default());
-            let line = before.matches('\n').count() + 1;
+            let line = trunkline_text::LineIndex::new(text).line_at(error.span().map_or(0, |span| span.start));
             let message = error.message().replace('\n', ", ");
             PlanError::Input(format!("{file}, line {line}: this is not TOML: {message}"))
         })?;

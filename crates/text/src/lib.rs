@@ -67,6 +67,25 @@ pub fn read_trimmed_lines(path: &Path) -> io::Result<String> {
     to_trimmed_lines(&fs::read(path)?)
 }
 
+/// Finds the line of any byte in a text, for error messages.
+#[derive(Clone, Debug)]
+pub struct LineIndex {
+    /// The offset of each line feed.
+    line_ends: Vec<usize>,
+}
+
+impl LineIndex {
+    /// Indexes `text`.
+    pub fn new(text: &str) -> Self {
+        Self { line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect() }
+    }
+
+    /// Returns the line that has the byte at `offset`, from 1. A line includes its line feed.
+    pub fn line_at(&self, offset: usize) -> usize {
+        self.line_ends.partition_point(|&end| end < offset) + 1
+    }
+}
+
 fn decode_all(file: &[u8]) -> io::Result<Vec<u8>> {
     let mut decoded = Vec::with_capacity(file.len());
     decode(file)?.read_to_end(&mut decoded)?;

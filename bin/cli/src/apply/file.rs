@@ -89,7 +89,7 @@ impl File {
         let source = Source::new(text);
         let table = DeTable::parse(text).map_err(|error| {
             let span = error.span().unwrap_or(0..0);
-            let line = source.line_at(span.start);
+            let line = source.lines.line_at(span.start);
             let hint = match text.get(span).filter(|_| error.message() == "duplicate key") {
                 // A dump has such lists, and TOML allows no further entries after them.
                 Some(key @ ("topics" | "grants" | "quotas")) => {

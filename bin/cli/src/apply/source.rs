@@ -7,6 +7,7 @@ use std::str::FromStr;
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 use trunkline_json::shorten;
+use trunkline_text::LineIndex;
 
 use crate::names::most_similar;
 
@@ -69,21 +70,16 @@ impl<T> Entry<T> {
 /// Finds the lines of a file, and checks the types of its values. In each method, `key` names the value in the error.
 #[derive(Debug)]
 pub(super) struct Source {
-    /// The offset of each line feed.
-    line_ends: Vec<usize>,
+    pub(super) lines: LineIndex,
 }
 
 impl Source {
     pub(super) fn new(text: &str) -> Self {
-        Self { line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect() }
-    }
-
-    pub(super) fn line_at(&self, offset: usize) -> usize {
-        self.line_ends.partition_point(|&end| end < offset) + 1
+        Self { lines: LineIndex::new(text) }
     }
 
     pub(super) fn line<T>(&self, item: &Spanned<T>) -> usize {
-        self.line_at(item.span().start)
+        self.lines.line_at(item.span().start)
     }
 
     pub(super) fn mistake<T>(&self, item: &Spanned<T>, problem: impl Into<String>) -> Mistake {

@@ -119,23 +119,23 @@ impl ProfileFile {
         let unreadable = |error: io::Error| Failure::Usage(format!("{}: {error}", path.display()));
         let path = fs::canonicalize(path).map_err(unreadable)?;
         let text = trunkline_text::read_to_string(&path).map_err(unreadable)?;
-        let line_at = |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+        let index = trunkline_text::LineIndex::new(&text);
         // The error's own text quotes the line, into which a token may have been pasted.
         let malformed = |error: toml::de::Error| {
-            invalid(&path, error.span().map(|span| line_at(span.start)), error.message())
+            invalid(&path, error.span().map(|span| index.line_at(span.start)), error.message())
         };
         let values: BTreeMap<String, Spanned<toml::Value>> = toml::from_str(&text).map_err(malformed)?;
         for (key, value) in &values {
             if let Some(expected) = expected_type(key, value.get_ref()) {
                 return Err(invalid(
                     &path,
-                    Some(line_at(value.span().start)),
+                    Some(index.line_at(value.span().start)),
                     &format!("{key}: must be {expected}"),
                 ));
             }
         }
         let written = toml::from_str(&text).map_err(malformed)?;
-        let lines = values.into_iter().map(|(key, value)| (key, line_at(value.span().start))).collect();
+        let lines = values.into_iter().map(|(key, value)| (key, index.line_at(value.span().start))).collect();
         let file = Self { path, written, lines };
         file.written.validate().map_err(|mistake| file.error(&mistake))?;
         Ok(file)

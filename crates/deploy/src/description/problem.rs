@@ -87,7 +87,7 @@ impl Problem {
             Place::Offset(offset) => *offset,
             Place::Key(key) => offset_of(key, text),
         };
-        text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
+        trunkline_text::LineIndex::new(text).line_at(offset)
     }
 }
 
