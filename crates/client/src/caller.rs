@@ -227,7 +227,7 @@ impl Caller {
                 let error = most_informative_error(server_error, error, params.kind);
                 return Err(failed.into_error(CHANGES.contains(&method.path()), error));
             }
-            if reason_of(&error).is_some() && !hides_lost_quorum(server_error.as_ref(), &error) {
+            if reason_of(&error).is_some() && !hides_server_error(server_error.as_ref(), &error) {
                 server_error = Some(error);
             }
         }
@@ -374,10 +374,10 @@ pub(crate) fn is_connection_error(error: &Status) -> bool {
 
 /// Returns the error to report after the last attempt.
 ///
-/// If the last attempt of an idempotent call timed out or hides a lost quorum, an earlier error from a server is more informative.
+/// If the last attempt of an idempotent call timed out or reached no server, an earlier error from a server is more informative.
 /// That error is returned without its "not stored" marker, because the last attempt may have taken effect.
 fn most_informative_error(server_error: Option<Status>, last: Status, kind: RetrySafety) -> Status {
-    let is_vague = last.code() == Code::DeadlineExceeded || hides_lost_quorum(server_error.as_ref(), &last);
+    let is_vague = last.code() == Code::DeadlineExceeded || hides_server_error(server_error.as_ref(), &last);
     match server_error {
         Some(server_error) if kind == RetrySafety::Idempotent && is_vague => {
             unavailable(&reason_of(&server_error).unwrap_or_default(), server_error.message())
@@ -386,9 +386,9 @@ fn most_informative_error(server_error: Option<Status>, last: Status, kind: Retr
     }
 }
 
-/// Returns whether `later` is only the error of a datacenter that is down, after another one has reported that it has no quorum.
-fn hides_lost_quorum(earlier: Option<&Status>, later: &Status) -> bool {
-    is_connection_error(later) && earlier.and_then(reason_of).as_deref() == Some(reason::NO_QUORUM)
+/// Returns whether `later` only shows that a datacenter is down, after another one has returned an error of its own.
+fn hides_server_error(earlier: Option<&Status>, later: &Status) -> bool {
+    is_connection_error(later) && earlier.is_some_and(|earlier| !is_connection_error(earlier))
 }
 
 /// Awaits `work`, or waits forever if it is `None`.
