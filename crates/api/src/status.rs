@@ -79,6 +79,8 @@ pub mod reason {
     /// `UNAVAILABLE`: The change is committed, but has not taken effect everywhere yet. The message names what it waits for.
     /// It needs no retry, and cannot be cancelled.
     pub const CHANGE_PENDING: &str = "CHANGE_PENDING";
+    /// `FAILED_PRECONDITION`: The access policy no longer has the request's `if_policy_version`. Read the policy again.
+    pub const POLICY_CHANGED: &str = "POLICY_CHANGED";
     /// `UNAVAILABLE`: A push was discarded, because one through another store came first, and either the topic is compacted or the
     /// push had waited for 3 s. Retry in the same datacenter.
     pub const WRITE_CONFLICT: &str = "WRITE_CONFLICT";

@@ -8,6 +8,7 @@ use trunkline_api::admin_v1::{
     GrantRequest, RevokeRequest, SetPrefixQuotaRequest, SetPrincipalQuotaRequest, access_service,
 };
 use trunkline_api::retry::{ErrorClass, classify};
+use trunkline_api::status::{reason, reason_of};
 use trunkline_api::v1::{SubscriptionOptions, UpdateSubscriptionRequest};
 use trunkline_client::{Client, Code, Status};
 
@@ -35,9 +36,9 @@ pub(super) struct Outcome<'a> {
 
 /// Returns whether another run can succeed where this one has failed with `error`.
 pub(super) fn can_pass(error: &Status) -> bool {
-    // The next plan includes a concurrent change. The error for an outdated policy version has no reason of its own.
+    // The next plan includes a concurrent change.
     let is_concurrent_change = matches!(error.code(), Code::AlreadyExists | Code::NotFound)
-        || error.message().contains("changed concurrently");
+        || reason_of(error).as_deref() == Some(reason::POLICY_CHANGED);
     is_concurrent_change || !matches!(classify(error), ErrorClass::Permanent | ErrorClass::Unsupported)
 }
 

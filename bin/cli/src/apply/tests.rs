@@ -1,5 +1,6 @@
 //! Tests of the parser, the plan and the dump. A cluster's state is written as a file too.
 
+use trunkline_api::status;
 use trunkline_api::v1::{Topic, TopicOptions, TopicRestore};
 use trunkline_types::access::{NamePattern, Principal};
 
@@ -399,8 +400,7 @@ fn likely_surprises_get_a_note() {
 
 #[test]
 fn only_an_error_that_can_pass_is_worth_another_run() {
-    let outdated =
-        Status::failed_precondition("the access policy has changed concurrently: its version is 2");
+    let outdated = status::failed_precondition(status::reason::POLICY_CHANGED, "");
     for error in [Status::unavailable(""), Status::already_exists(""), outdated] {
         assert!(execute::can_pass(&error), "{error}");
     }

@@ -107,10 +107,7 @@ impl MapGroup {
                     "the caller's credential or admin permission has been revoked; use another credential";
                 Err(MapError::NotAllowed(problem.to_owned()))
             } else if let Some(expected) = if_version.filter(|&one| is_changed && one != map.policy.version) {
-                Err(MapError::NotAllowed(format!(
-                    "the access policy has changed concurrently: its version is {}, not {expected}; read it again",
-                    map.policy.version
-                )))
+                Err(MapError::PolicyChanged { actual: map.policy.version, expected })
             } else {
                 policy.validate().map_err(MapError::from)
             };
