@@ -6,6 +6,7 @@
 //! - [`Catalog`] holds all [origin logs](crate#logs) ([`LogState`]), topics ([`TopicIndex`]) and producers
 //!   ([`ProducerTracker`]) of the store. It applies [`OrderEvent`]s and copies of another store's index
 //!   ([`CopiedIndex`]), and plans deletions from disk ([`PurgePlan`]).
+//! - [`ArchiveIndex`] lists the objects that hold a topic's archived messages.
 //! - [`Reporter`] and [`TopicProgressReporter`] build the reports that the store sends to
 //!   [ordering groups](crate#ordering).
 //! - [`PendingAppends`] decides when a push is acknowledged.
@@ -23,6 +24,7 @@
 //! **Invariant** (I2): a record is reported only after the driver has confirmed that it is durable.
 
 mod appends;
+mod archive;
 mod backlog;
 mod catalog;
 mod conditional;
@@ -45,6 +47,7 @@ mod tests;
 
 pub use crate::group::{Dependency, LogReport, OrderEvent, Report, Run};
 pub use appends::{AppendProgress, AppendStage, AppendUpdate, PendingAppends};
+pub use archive::ArchiveIndex;
 pub use backlog::Backlog;
 pub use catalog::{BucketCatalog, Catalog, GroupCatalog, LogCatalog, TopicCatalog};
 pub use conditional::{ConditionalAppends, ConflictResults, latest_writer};

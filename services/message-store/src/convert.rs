@@ -143,6 +143,11 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
             topic: TopicId(compacted.topic_id),
             compaction: compaction(compacted.compaction)?,
         },
+        order_event::Kind::Archived(archived) => OrderEvent::Archived {
+            topic: TopicId(archived.topic_id),
+            state: archived.state.ok_or(Malformed("archived.state"))?.try_into()?,
+            objects: archived.objects.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+        },
         order_event::Kind::OpenFrom(open) => {
             let first = MessageId(number(open.first_id, "open_from.first_id")?);
             let ended_ms = Some(number(open.ended_ms, "open_from.ended_ms")?).filter(|ms| *ms > 0);

@@ -71,8 +71,12 @@ pub(crate) async fn get(
     );
     // Stores keep reporting a record's old status until they have purged its deleted topic.
     if is_deleted && !status.never_stored {
-        (status.duplicate, status.expired) = (false, false);
+        (status.duplicate, status.expired, status.archived) = (false, false, false);
         status.sequenced = Some(MessageId(0));
+    }
+    // A message is archived only after it has reached every datacenter.
+    if status.archived {
+        status.on_disk.extend(map.datacenters.iter().map(|datacenter| datacenter.name.clone()));
     }
     // The caller wants to know whether this datacenter can still serve the record, so one replica's response is enough.
     if request.local_only && status.responded > 0 {
@@ -119,6 +123,7 @@ fn to_response(
         None if status.never_stored => ReceiptState::NeverStored,
         // A delay log is trimmed only after its messages have got their IDs in the topic, or were cancelled.
         _ if status.expired && is_delayed => ReceiptState::Released,
+        _ if status.archived => ReceiptState::Ordered,
         _ if status.expired => ReceiptState::Expired,
         Some(id) if id.0 == 0 => ReceiptState::TopicDeleted,
         Some(_) if is_delayed => ReceiptState::Scheduled,
@@ -198,6 +203,7 @@ mod tests {
             ),
             (RecordStatus { duplicate: true, ..disk.clone() }, Some(ReceiptState::Duplicate)),
             (RecordStatus { expired: true, responded: 1, ..none.clone() }, Some(ReceiptState::Expired)),
+            (RecordStatus { expired: true, archived: true, ..none.clone() }, Some(ReceiptState::Ordered)),
             (
                 RecordStatus { expired: true, sequenced: Some(MessageId(7)), responded: 1, ..none.clone() },
                 Some(ReceiptState::Expired),

@@ -267,6 +267,7 @@ impl Catalog {
             OrderEvent::TopicConfigured { .. }
             | OrderEvent::ProducersForgotten { .. }
             | OrderEvent::Compacted { .. }
+            | OrderEvent::Archived { .. }
             | OrderEvent::OpenFrom { .. }
                 if is_copied => {}
             OrderEvent::TopicCreated { topic, name, options, .. } => {
@@ -288,6 +289,10 @@ impl Catalog {
             }
             OrderEvent::Compacted { topic, compaction } => {
                 self.topics.stage_compaction(topic, compaction, rows)
+            }
+            OrderEvent::Archived { topic, state, objects } => {
+                self.topics.stage_archived(topic, state, &objects, rows);
+                changes.push(StagedChange::Trimmed { topic });
             }
             OrderEvent::OpenFrom { topic, first, ended_ms } => {
                 self.topics.stage_open_from(topic, first, ended_ms, rows);
@@ -481,7 +486,7 @@ impl Catalog {
                 }
             }
             topics.push((topic, source.next));
-            self.topics.stage_copy(source, rows);
+            self.topics.stage_copy(source, copied.objects.get(&topic).map_or(&[], Vec::as_slice), rows);
             self.groups.suspend_purge(group, topic);
         }
         for ((topic, producer), sequences) in copied.producers {

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use trunkline_types::archive::{ArchiveState, ArchivedObject};
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
 use super::log::LogNo;
@@ -98,6 +99,27 @@ pub enum RowWrite {
         topic: TopicId,
         /// The IDs, and the end of their wait.
         hold: Hold,
+    },
+    /// Write the state of a partition's archive.
+    Archive {
+        /// The partition.
+        topic: TopicId,
+        /// The new state.
+        state: ArchiveState,
+    },
+    /// Write the row of an archived object.
+    ArchivedObject {
+        /// The partition.
+        topic: TopicId,
+        /// The object.
+        object: ArchivedObject,
+    },
+    /// Delete the row of an archived object.
+    RemoveArchivedObject {
+        /// The partition.
+        topic: TopicId,
+        /// The ID after the object's last one.
+        end: MessageId,
     },
     /// Write an index row, which maps message IDs to records.
     Index {
@@ -219,7 +241,7 @@ pub enum StagedChange {
         /// The new event index.
         index: u64,
     },
-    /// A topic's oldest messages have expired.
+    /// A topic's oldest messages have expired, or its archive has changed.
     Trimmed {
         /// The trimmed topic.
         topic: TopicId,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use thiserror::Error;
+use trunkline_types::archive::{ArchiveState, ArchivedObject};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{IntervalSet, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
@@ -44,6 +45,8 @@ pub struct CopiedTopic {
     pub trimmed: MessageId,
     /// The topic's latest compaction.
     pub compaction: Option<Compaction>,
+    /// The state of the topic's archive, unless it has never changed.
+    pub archive: Option<ArchiveState>,
     /// The topic's open and aborted transactions. The caller must write the aborted ranges first.
     pub transactions: TransactionBounds,
 }
@@ -67,6 +70,8 @@ pub struct CopiedIndex {
     pub event_index: u64,
     /// The producer sequence numbers that have message IDs, for each topic and producer.
     pub producers: BTreeMap<(TopicId, ProducerId), IntervalSet>,
+    /// The rows of archived objects that this store may lack, in ID order for each topic.
+    pub objects: BTreeMap<TopicId, Vec<ArchivedObject>>,
 }
 
 /// The events of one Raft entry, owned by the store that has received them.

@@ -111,6 +111,11 @@ impl SizeTracker {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
+    /// Returns the totals for consecutive ranges of messages, in ID order. The first range may have partly expired.
+    pub fn chunks(&self) -> impl Iterator<Item = &SizeChunk> {
+        self.chunks.iter()
+    }
+
     /// Returns the ID of the next message whose size must be passed to [`Self::add`].
     pub fn next(&self) -> MessageId {
         self.next
@@ -189,8 +194,28 @@ impl SizeTracker {
             .fold(0, u64::saturating_add)
     }
 
-    /// Stops tracking the messages with IDs below `below`, because they have expired. Sizes are summed in chunks of
-    /// consecutive messages, and a chunk is dropped only once all its messages have expired.
+    /// Estimates the size in bytes of the messages `ids` that have been counted. The messages of a chunk count as equally large.
+    pub fn bytes_in(&self, ids: Range<MessageId>) -> u64 {
+        let share = |chunk: &SizeChunk| {
+            let overlap = chunk.end.min(ids.end).saturating_since(chunk.first.max(ids.start));
+            scale(chunk.bytes, overlap, chunk.end - chunk.first)
+        };
+        self.chunks.iter().map(share).fold(0, u64::saturating_add)
+    }
+
+    /// Estimates the ID from which the counted messages add up to `bytes`. Returns `None` if all of them have fewer.
+    pub fn start_of_last(&self, mut bytes: u64) -> Option<MessageId> {
+        for chunk in self.chunks.iter().rev() {
+            if bytes <= chunk.bytes {
+                return Some(chunk.first + scale(chunk.end - chunk.first, chunk.bytes - bytes, chunk.bytes));
+            }
+            bytes -= chunk.bytes;
+        }
+        None
+    }
+
+    /// Stops tracking the messages with IDs below `below`, because they have left the topic's own log. Sizes are summed in
+    /// chunks of consecutive messages, and a chunk is dropped only once all its messages have left.
     pub fn trim(&mut self, below: MessageId) {
         while self.chunks.front().is_some_and(|first| first.end <= below) {
             self.bytes =
@@ -221,7 +246,7 @@ impl SizeTracker {
 }
 
 /// Returns `bytes * part / whole`, or 0 if `whole` is 0.
-fn scale(bytes: u64, part: u64, whole: u64) -> u64 {
+pub(super) fn scale(bytes: u64, part: u64, whole: u64) -> u64 {
     let scaled = (u128::from(bytes) * u128::from(part)).checked_div(u128::from(whole)).unwrap_or(0);
     u64::try_from(scaled).unwrap_or(u64::MAX)
 }
@@ -309,6 +334,17 @@ mod tests {
         assert_eq!(sizes.retained_bytes(MessageId(500_101)..end + 7), 500_007 * KIB, "7 are not counted yet");
         sizes.trim(end);
         assert_eq!(sizes.retained_bytes(end..end), 0);
+    }
+
+    #[test]
+    fn ranges_are_estimated_within_chunks() {
+        let mut sizes = SizeTracker::new(0, MessageId(1));
+        (0..1_000).for_each(|_| sizes.add(1, KIB));
+        assert_eq!(sizes.bytes_in(MessageId(8)..MessageId(901)), 893 * KIB);
+        assert_eq!(sizes.bytes_in(MessageId(991)..MessageId(2_000)), 10 * KIB, "later ones are not counted yet");
+        assert_eq!(sizes.bytes_in(MessageId(9)..MessageId(9)), 0);
+        let starts = [0, 100 * KIB, 100 * KIB + 1, 1_000 * KIB, 1_001 * KIB].map(|bytes| sizes.start_of_last(bytes));
+        assert_eq!(starts.map(|id| id.map(|id| id.0)), [Some(1_001), Some(901), Some(900), Some(1), None]);
     }
 
     #[test]

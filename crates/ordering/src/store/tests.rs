@@ -1,5 +1,6 @@
 //! Tests of the catalog together with its reports and progress reports.
 
+mod archive;
 mod buckets;
 mod closed_logs;
 mod dependencies;

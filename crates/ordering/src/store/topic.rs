@@ -10,6 +10,7 @@ use trunkline_api::v1::TopicOptions;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, Sequence};
 
+use super::archive::ArchiveIndex;
 use super::log::LogNo;
 
 /// Maximum number of index runs that one topic keeps in memory. It covers more than ten minutes of the
@@ -120,6 +121,8 @@ pub struct TopicIndex {
     pub deleted_at: u64,
     /// The latest compaction. The IDs below [`Self::earliest`] that it covers are read from the compacted log.
     pub compaction: Option<Compaction>,
+    /// An index copy shares it until it changes.
+    archive: Option<Arc<ArchiveIndex>>,
     /// The open and aborted transactions, according to staged events.
     pub transactions: TransactionBounds,
     /// The first ID that staged events have not trimmed.
@@ -155,6 +158,7 @@ impl TopicIndex {
             deleted: false,
             deleted_at: 0,
             compaction: None,
+            archive: None,
             transactions: TransactionBounds::default(),
             earliest_id: MessageId::FIRST,
             purged_below: MessageId::FIRST,
@@ -187,12 +191,34 @@ impl TopicIndex {
         self.earliest_id = self.earliest_id.max(below);
     }
 
-    /// Returns the first ID that has not expired, which readers see as the topic's earliest one.
-    pub fn first_unexpired(&self) -> MessageId {
-        self.compaction.map_or(self.earliest_id, |compaction| compaction.earliest)
+    /// Returns the index of the archived messages, whose IDs are below [`Self::earliest`]. Returns `None` if the state of the
+    /// archive has never changed.
+    pub fn archive(&self) -> Option<&ArchiveIndex> {
+        self.archive.as_deref()
     }
 
-    /// Returns the first ID that neither retention nor a compaction has trimmed from the topic's own log.
+    /// Returns [`Self::archive`] as a snapshot, without copying its rows.
+    pub fn archive_snapshot(&self) -> Option<Arc<ArchiveIndex>> {
+        self.archive.clone()
+    }
+
+    pub(super) fn archive_mut(&mut self) -> &mut ArchiveIndex {
+        Arc::make_mut(self.archive.get_or_insert_default())
+    }
+
+    /// Returns `true` if message `id` is archived and has not expired.
+    pub fn is_archived(&self, id: MessageId) -> bool {
+        self.archive().is_some_and(|archive| archive.state().ids().contains(&id))
+    }
+
+    /// Returns the first ID that has not expired, which readers see as the topic's earliest one. It may be archived or
+    /// compacted.
+    pub fn first_unexpired(&self) -> MessageId {
+        let archived = self.archive().and_then(|archive| archive.state().first());
+        archived.or(self.compaction.map(|compaction| compaction.earliest)).unwrap_or(self.earliest_id)
+    }
+
+    /// Returns the first ID of the topic's own log. The earlier ones have expired, or have been compacted or archived.
     pub fn earliest(&self) -> MessageId {
         self.earliest_id
     }
@@ -229,12 +255,12 @@ impl TopicIndex {
 
     /// Returns the time at which message `id` got its ID, in milliseconds since the Unix epoch.
     ///
-    /// Only the topic's latest commit times are kept in memory, and for trimmed messages only the last one. For a message
+    /// Only the topic's latest commit times are kept in memory, and for expired or compacted messages only the last one. For a message
     /// with an earlier time, this method returns `None`, and the caller must read the time from disk.
     pub fn recent_commit_time(&self, id: MessageId) -> Option<u64> {
         let after = self.commit_times.partition_point(|&(first, _)| first <= id);
         let (_, ms) = self.commit_times[after.checked_sub(1)?];
-        let is_kept = id >= self.earliest_id || after == self.commit_times.len();
+        let is_kept = id >= self.earliest_id || self.is_archived(id) || after == self.commit_times.len();
         (is_kept && id < self.staged_next).then_some(ms)
     }
 

@@ -2,12 +2,13 @@
 //!
 //! The order of a log, and the commit times and sequence numbers of a topic, each arrive and are written in ascending
 //! order. A store therefore always has a prefix of each, even after an interrupted copy, and one number describes it.
+//! The rows of archived objects are written only at the end of a stream, together with the state of their archive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_api::Message as _;
 use trunkline_ordering::ClosedLogs;
-use trunkline_ordering::store::{Catalog, LogNo};
+use trunkline_ordering::store::{ArchiveIndex, Catalog, LogNo};
 use trunkline_ports::{ColumnFamily, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::{FRAME_BYTES_MAX, PAGE_BYTES_MAX};
 use trunkline_types::{Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
@@ -105,6 +106,7 @@ fn cursors_by_bucket(
                 times_from: next,
                 sequences_from: next,
                 aborted_from,
+                archived_from: topic.archive().map(ArchiveIndex::copy_cursor).unwrap_or_default().0,
             });
         }
     }
@@ -142,6 +144,7 @@ pub(crate) struct TopicCursor {
     pub(crate) times_from: MessageId,
     pub(crate) sequences_from: MessageId,
     pub(crate) aborted_from: MessageId,
+    pub(crate) archived_from: MessageId,
 }
 
 impl Cursors {
@@ -159,10 +162,8 @@ impl Cursors {
             let times_from = MessageId(convert::positive(cursor.times_from, "cursors.topics.times_from")?);
             let sequences_from =
                 MessageId(convert::positive(cursor.sequences_from, "cursors.topics.sequences_from")?);
-            Ok((
-                TopicId(cursor.topic_id),
-                TopicCursor { times_from, sequences_from, aborted_from: aborted_from(cursor) },
-            ))
+            let (aborted_from, archived_from) = (aborted_from(cursor), MessageId(cursor.archived_from));
+            Ok((TopicId(cursor.topic_id), TopicCursor { times_from, sequences_from, aborted_from, archived_from }))
         };
         let closed = cursors.closed.iter().map(closed).collect::<Result<_, Malformed>>()?;
         Ok(Self {
@@ -187,6 +188,7 @@ impl Cursors {
             times_from: MessageId::FIRST,
             sequences_from: MessageId::FIRST,
             aborted_from: MessageId::FIRST,
+            archived_from: MessageId::FIRST,
         };
         self.topics.get(&topic).copied().unwrap_or(start)
     }

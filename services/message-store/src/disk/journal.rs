@@ -401,4 +401,8 @@ impl Storage for JournaledStorage {
         self.0.pack_due.notify_one();
         self.0.disk.reclaim_space();
     }
+
+    fn relax_reclaiming(&self, below_percent: u8) {
+        self.0.disk.relax_reclaiming(below_percent);
+    }
 }

@@ -5,6 +5,7 @@
 //!
 //! The column families that change with every batch have these rows only above the [journal](super::journal).
 
+mod archive;
 mod fields;
 mod meta;
 
@@ -28,6 +29,7 @@ use trunkline_types::{
 };
 use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
+pub(crate) use archive::ArchiveRow;
 pub(crate) use fields::PayloadNo;
 use fields::{FieldReader, Fields, NUMBER_MAX};
 pub(crate) use meta::*;
@@ -72,6 +74,9 @@ pub(crate) const CHUNKS: ColumnFamily =
     ColumnFamily::for_payloads("chunks").with_access(AccessPattern::Appended { prefix: 9 });
 /// Topic → [`TopicRow`].
 pub(crate) const TOPICS: ColumnFamily = ColumnFamily::new("topics");
+/// (partition, ID) → [`ArchiveRow`]. These rows follow the partition's row of [`TOPICS`], so a store needs no new column family,
+/// and one scan loads both.
+pub(crate) const ARCHIVE: ColumnFamily = TOPICS;
 /// Topic → (next ID, first unreadable ID). The second value is a lower bound, which recovery advances.
 /// The topic's [`TransactionBounds`] follow, unless they are the default. The last one is omitted if it is 0.
 pub(crate) const MARKS: ColumnFamily = ColumnFamily::new("marks");

@@ -13,7 +13,7 @@ use trunkline_types::{Bucket, ClusterMap, Incarnation, Lane, MessageId, NodeId, 
 use trunkline_wire::internal::AppliedHash;
 
 use crate::disk::journal::JournaledStorage;
-use crate::disk::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
+use crate::disk::keys::{self, ArchiveRow, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
 use crate::disk::payloads;
 use crate::disk::rows::RowScanner;
 use crate::error::StartError;
@@ -115,15 +115,22 @@ async fn recover_buckets(storage: &dyn Storage, map: &ClusterMap) -> Result<Cata
     Ok(catalog)
 }
 
-/// Loads the topics and their producers.
+/// Loads the topics, their archives and their producers.
 async fn recover_topics(storage: &dyn Storage, catalog: &mut Catalog) -> Result<(), StartError> {
     let mut rows = RowScanner::new(keys::TOPICS);
     while let Some((key, value)) = rows.next(storage).await? {
         let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("topics"))?;
-        let row: TopicRow = keys::decode(&value).ok_or(StartError::Corrupt("topics"))?;
         if is_dropped(catalog, id.bucket()) {
             continue;
         }
+        if ArchiveRow::has_key(&key) {
+            match ArchiveRow::decode(&key, &value).ok_or(StartError::Corrupt("topics"))? {
+                ArchiveRow::State(state) => catalog.topics_mut().recover_archive(id, state),
+                ArchiveRow::Object(object) => catalog.topics_mut().recover_archived_object(id, object),
+            }
+            continue;
+        }
+        let row: TopicRow = keys::decode(&value).ok_or(StartError::Corrupt("topics"))?;
         if row.purged {
             catalog.topics_mut().recover_purged_topic(id);
         } else {

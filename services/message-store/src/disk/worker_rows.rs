@@ -135,6 +135,10 @@ impl Storage for WorkerRows {
     fn reclaim_space(&self) {
         self.disk.reclaim_space();
     }
+
+    fn relax_reclaiming(&self, below_percent: u8) {
+        self.disk.relax_reclaiming(below_percent);
+    }
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Seque
 use trunkline_wire::internal::AppliedHash;
 
 use crate::disk::journal::{JournalRow, JournaledStorage};
-use crate::disk::keys::{self, PayloadNo, PeerProgress, RunsRow, SequenceRow};
+use crate::disk::keys::{self, ArchiveRow, PayloadNo, PeerProgress, RunsRow, SequenceRow};
 use crate::disk::log_batch::LogBatch;
 use crate::disk::pairing::{Origin, Pairing};
 use crate::disk::payloads::{self, PayloadRef};
@@ -357,6 +357,11 @@ impl WriteBatcher {
                 let value = keys::pair_value(hold.ids.start.0, hold.ended_ms);
                 batch.put(keys::HOLDS, keys::hold_key(topic, hold.ids.end - 1), value);
             }
+            RowWrite::Archive { topic, state } => put_archive(batch, topic, ArchiveRow::State(state)),
+            RowWrite::ArchivedObject { topic, object } => put_archive(batch, topic, ArchiveRow::Object(object)),
+            RowWrite::RemoveArchivedObject { topic, end } => {
+                batch.delete(keys::ARCHIVE, ArchiveRow::object_key(topic, end));
+            }
             RowWrite::Index { topic, run } => {
                 journal.put(batch, keys::INDEX, &keys::id_fields(topic, run.first), &keys::index_value(&run));
             }
@@ -553,6 +558,11 @@ fn put_log(batch: &mut Batch, catalog: &Catalog, log_no: LogNo) {
         // The index now describes these records, so their runs are no longer needed.
         batch.delete_range(keys::RUNS, keys::log_start_key(log_no), keys::log_end_key(log_no));
     }
+}
+
+fn put_archive(batch: &mut Batch, topic: TopicId, row: ArchiveRow) {
+    let (key, value) = row.encode(topic);
+    batch.put(keys::ARCHIVE, key, value);
 }
 
 fn put_topic(batch: &mut Batch, catalog: &Catalog, id: TopicId) {

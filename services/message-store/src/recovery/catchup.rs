@@ -327,9 +327,9 @@ impl CatchUp {
         if copy.delays_reads {
             self.entries_copied += runs().map(|run| run.count).sum::<u64>();
         }
-        self.metrics
-            .index_rows_copied
-            .inc_by((runs().count() + part.sequences.len() + part.times.len()) as u64);
+        let objects: usize = part.objects.iter().map(|(_, objects)| objects.len()).sum();
+        let copied_rows = runs().count() + part.sequences.len() + part.times.len() + objects;
+        self.metrics.index_rows_copied.inc_by(copied_rows as u64);
         copy.apply(store, is_awaited, part, &mut rows);
         if done {
             let stream = std::mem::take(&mut copy.stream);
@@ -569,6 +569,9 @@ impl IndexCopy {
             rows.push(RowWrite::Sequences { topic, first, first_id, count });
         }
         stream.copied.producers.extend(part.producers);
+        for (topic, objects) in part.objects {
+            stream.copied.objects.entry(topic).or_default().extend(objects);
+        }
         rows.extend(part.times.into_iter().map(|(topic, id, ms)| RowWrite::CommitTime { topic, id, ms }));
         rows.extend(part.aborted.into_iter().map(|(topic, ids)| RowWrite::Aborted { topic, ids }));
         rows.extend(part.holds.into_iter().map(|(topic, hold)| RowWrite::Hold { topic, hold }));

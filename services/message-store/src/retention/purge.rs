@@ -20,7 +20,7 @@ use trunkline_ordering::store::{BucketState, Catalog, LogNo, PurgeBatch, TRIMMED
 use trunkline_ports::{Batch, Load, Pacer};
 use trunkline_types::{MessageId, Sequence, TopicId};
 
-use crate::disk::keys::{self, MergeMarker, TailMarker, TopicRow};
+use crate::disk::keys::{self, ArchiveRow, MergeMarker, TailMarker, TopicRow};
 use crate::disk::loader::{DiscardedPage, DiscardedRecords, MergePage, PayloadNumbers, PurgePage, TopicRows};
 use crate::disk::payloads;
 use crate::disk::tails::Tail;
@@ -235,6 +235,7 @@ impl Purger {
 
     fn purge_topic(&mut self, store: &mut StoreState, loaded: &TopicRows, payloads: &PayloadNumbers) {
         let topic = loaded.purge.topic;
+        let has_archive = store.catalog.topic(topic).is_some_and(|topic| topic.archive().is_some());
         let Some(page) = store.catalog.next_purge_batch(&loaded.purge, &loaded.runs, loaded.is_last) else {
             return;
         };
@@ -252,7 +253,7 @@ impl Purger {
                 Some((earliest, purged)) => {
                     batch.put(keys::TRIMS, keys::topic_key(topic), keys::pair_value(earliest.0, purged.0));
                 }
-                None => delete_topic(batch, topic),
+                None => delete_topic(batch, topic, has_archive),
             }
         });
         if page.more {
@@ -353,12 +354,14 @@ impl Purger {
     }
 }
 
-/// Deletes the ranges of aborted IDs and the holds whose messages have all been purged.
+/// Deletes the ranges of aborted IDs and the holds whose messages have all been purged. The ranges of archived messages stay
+/// until they expire, so that a backlog is counted without reading objects.
 fn delete_transaction_rows(store: &mut StoreState, id: TopicId) {
     let Some(topic) = store.catalog.topic(id) else { return };
     let (bounds, below) = (topic.transactions, topic.purged_below);
     if bounds.aborted_below.0 > 0 {
-        let (from, to) = (keys::topic_key(id), keys::id_key(id, below));
+        let archived = topic.archive().and_then(|archive| archive.state().first());
+        let (from, to) = (keys::topic_key(id), keys::id_key(id, archived.map_or(below, |first| first.min(below))));
         store.batcher.edit_batch(|batch| batch.delete_range(keys::ABORTED, from, to));
     }
     if bounds.held_below.0 > 0 {
@@ -417,7 +420,11 @@ fn delete_records(batch: &mut Batch, log: LogNo, from: Sequence, to: Sequence, p
 }
 
 /// Deletes a topic's remaining rows and leaves a tombstone.
-fn delete_topic(batch: &mut Batch, topic: TopicId) {
+fn delete_topic(batch: &mut Batch, topic: TopicId, has_archive: bool) {
+    if has_archive {
+        let (from, to) = ArchiveRow::keys(topic);
+        batch.delete_range(keys::ARCHIVE, from, to);
+    }
     for family in [keys::TRIMS, keys::MARKS] {
         batch.delete(family, keys::topic_key(topic));
     }

@@ -6,13 +6,16 @@
 //! A topic with a limit is counted exactly, because the result deletes messages. The others are measured only for
 //! statistics, which must not compete with readers for the disk. They therefore take turns to read, and a long run of
 //! uncached messages is estimated from samples. A topic under a quota of stored bytes takes turns too, but is never estimated.
+//!
+//! Archived messages are not measured, because the rows of their objects have their sizes. They count toward size limits, quotas
+//! and statistics, but not toward the size of a bucket on disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use rustc_hash::FxHashMap;
 use trunkline_api::v1::TopicStats;
-use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
+use trunkline_ordering::store::{ArchiveIndex, SizeChunk, SizeTracker, TopicIndex};
 use trunkline_types::access::AccessPolicy;
 use trunkline_types::recovery::without_skipped_ids;
 use trunkline_types::{Bucket, MessageId, TopicId};
@@ -21,7 +24,7 @@ use trunkline_wire::internal::{BucketSize, MeasureStorageResponse};
 use crate::disk::keys;
 use crate::disk::write_batcher::WriteBatcher;
 use crate::error::StoreError;
-use crate::retention::usage::{TopicUsage, Volume};
+use crate::retention::usage::{Retained, TopicUsage, Volume};
 use crate::state::{Effect, StoreState};
 use crate::write::large::LargePayloads;
 
@@ -53,10 +56,12 @@ struct TopicSize {
     has_quota: bool,
     /// The estimate that a count for the quota is replacing. `retained_bytes` stays at least this until the count ends.
     replaced_estimate: u64,
-    /// The readable IDs at the last update.
+    /// The readable IDs of the topic's own log at the last update.
     ids: Range<MessageId>,
     /// The size of those messages.
     retained_bytes: u64,
+    /// The archived messages at the last update.
+    archived: Volume,
     /// The result of [`TopicSizes::excess_below`] at the last update.
     excess: (MessageId, u64),
     /// Limits `excess` if the partition can share keys with others.
@@ -77,6 +82,7 @@ impl TopicSize {
             replaced_estimate: 0,
             ids: MessageId::FIRST..MessageId::FIRST,
             retained_bytes: 0,
+            archived: Volume::default(),
             excess: (MessageId::FIRST, 0),
             expirable_below: MessageId::FIRST,
             new_from,
@@ -85,7 +91,8 @@ impl TopicSize {
     }
 
     fn is_current(&self, topic: &TopicIndex) -> bool {
-        self.ids == readable_ids(topic) && self.sizes.next() >= self.ids.end && self.excess.1 == limit(topic)
+        let is_counted = self.ids == readable_ids(topic) && self.sizes.next() >= self.ids.end;
+        is_counted && self.archived == archived(topic) && self.excess.1 == limit(topic)
     }
 
     fn must_be_exact(&self) -> bool {
@@ -171,13 +178,25 @@ impl TopicSizes {
         self.topics.get(&topic).map_or((MessageId::FIRST, 0), |state| state.excess)
     }
 
+    /// Estimates the size of the messages in the topic's own log that are below the ID `below`, as of the last count. It is 0
+    /// while the topic is not measured yet.
+    pub(crate) fn local_bytes_below(&self, topic: TopicId, below: MessageId) -> u64 {
+        self.topics.get(&topic).map_or(0, |state| state.sizes.bytes_in(state.ids.start..below))
+    }
+
+    /// Estimates the ID below which the messages in the topic's own log exceed `limit` bytes, as of the last count. It is at
+    /// most the start of that log if none do.
+    pub(crate) fn local_excess_below(&self, topic: TopicId, limit: u64) -> MessageId {
+        self.topics.get(&topic).and_then(|state| state.sizes.start_of_last(limit)).unwrap_or(MessageId::FIRST)
+    }
+
     /// Returns the topic's current size and rates, or `None` if its saved sizes are still being loaded.
     pub(crate) fn stats(&mut self, store: &mut StoreState, id: TopicId) -> Option<TopicStats> {
         self.refresh(store, id);
         self.usage.stats(id)
     }
 
-    /// Returns the current size of the topic's readable messages and of its records that have no ID yet, or `None` if its
+    /// Returns the current size of the topic's local and archived messages and of its records that have no ID yet, or `None` if its
     /// saved sizes are still being loaded.
     pub(crate) fn stored_bytes(&mut self, store: &mut StoreState, id: TopicId) -> Option<u64> {
         let ids = store.catalog.topic(id).map(readable_ids);
@@ -189,7 +208,8 @@ impl TopicSizes {
         if !id.is_hidden() && self.topics.get(&id.compacted_log()).is_some_and(|log| !log.is_loaded) {
             return None;
         }
-        Some(retained? + self.compacted(store, id).bytes + store.uncounted.bytes(id))
+        let archived = store.catalog.topic(id).map_or(0, |topic| archived(topic).bytes);
+        Some(retained? + archived + self.compacted(store, id).bytes + store.uncounted.bytes(id))
     }
 
     /// Notes that the topic and its hidden logs count toward a quota of stored bytes, and replaces their estimates.
@@ -207,7 +227,8 @@ impl TopicSizes {
         self.refresh(store, id);
         let Some((state, topic)) = self.topics.get(&id).zip(store.catalog.topic(id)) else { return 0 };
         let compacted = if from < topic.earliest() { self.compacted(store, id).bytes } else { 0 };
-        compacted + state.sizes.bytes_from(from.max(topic.earliest()))
+        let archived = topic.archive().map_or(0, |archive| archive.message_bytes_from(from));
+        compacted + archived + state.sizes.bytes_from(from.max(topic.earliest()))
     }
 
     /// Handles [`ExpiryInput`](crate::mailbox::input::ExpiryInput).
@@ -226,7 +247,8 @@ impl TopicSizes {
         }
     }
 
-    /// Returns the size of the readable messages and the largest topic of each bucket that has topics.
+    /// Returns the size of the readable messages and the largest topic of each bucket that has topics. Archived messages do not
+    /// count, because they take no disk space and a resize does not copy them.
     pub(crate) fn by_bucket(&self, store: &StoreState) -> BTreeMap<Bucket, BucketSize> {
         let mut buckets = BTreeMap::new();
         for id in store.catalog.topics().ids_from(TopicId(0)) {
@@ -350,7 +372,11 @@ impl TopicSizes {
         if state.is_loaded {
             state.apply_retention(&mut store.batcher, id, topic);
             needs_read = needs_read && !state.count_cached(store, topic);
-            (state.ids, state.excess) = (readable_ids(topic), (state.sizes.excess_below(), limit));
+            let excess_below = match topic.archive() {
+                Some(archive) => archive.excess_below(&state.sizes),
+                None => state.sizes.excess_below(),
+            };
+            (state.ids, state.archived, state.excess) = (readable_ids(topic), archived(topic), (excess_below, limit));
             if topic.options().can_share_keys(id) {
                 state.excess.0 = state.excess.0.min(state.expirable_below);
             }
@@ -363,6 +389,7 @@ impl TopicSizes {
             };
             state.retained_bytes = retained.bytes;
             retained += compacted;
+            let retained = Retained { local: retained, archived: state.archived };
             self.usage.record(id, &topic.name, retained, std::mem::take(&mut state.traffic));
             self.unsaved.insert(id);
         }
@@ -453,6 +480,15 @@ fn limit(topic: &TopicIndex) -> u64 {
 
 fn readable_ids(topic: &TopicIndex) -> Range<MessageId> {
     topic.earliest()..topic.watermark() + 1
+}
+
+/// Returns the volume of a topic's unexpired archived messages.
+fn archived(topic: &TopicIndex) -> Volume {
+    let volume = |archive: &ArchiveIndex| {
+        let ids = archive.state().ids();
+        Volume { messages: without_skipped_ids(ids.end - ids.start), bytes: archive.message_bytes() }
+    };
+    topic.archive().map(volume).unwrap_or_default()
 }
 
 /// Deletes a topic's saved chunks that start below the ID `below`.

@@ -33,12 +33,28 @@ impl AddAssign for Volume {
     }
 }
 
+/// The unexpired messages of a partition, by their place.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Retained {
+    /// The messages on this store's disk.
+    pub(crate) local: Volume,
+    pub(crate) archived: Volume,
+}
+
+impl Retained {
+    fn total(self) -> Volume {
+        let mut total = self.local;
+        total += self.archived;
+        total
+    }
+}
+
 /// The usage of one partition or hidden topic.
 #[derive(Debug, Default)]
 struct Usage {
     /// The topic's name. Empty for a hidden topic.
     name: Arc<str>,
-    retained: Volume,
+    retained: Retained,
     /// The traffic since this entry was added.
     total: Volume,
     /// The latest traffic, oldest first, with the time at which it was counted.
@@ -87,6 +103,7 @@ impl Table {
 struct Row {
     name: Arc<str>,
     retained: Volume,
+    archived_bytes: u64,
     total: Volume,
     recent_bytes: u64,
     has_first_partition: bool,
@@ -106,7 +123,7 @@ impl TopicUsage {
     }
 
     /// Sets a partition's retained volume, and adds the messages that are new since the last call.
-    pub(crate) fn record(&self, id: TopicId, name: &str, retained: Volume, traffic: Volume) {
+    pub(crate) fn record(&self, id: TopicId, name: &str, retained: Retained, traffic: Volume) {
         let (mut guard, now) = (self.0.locked(), Instant::now());
         let table = &mut *guard;
         if table.by_id.get(&id).is_none_or(|usage| *usage.name != *name) {
@@ -139,12 +156,12 @@ impl TopicUsage {
         let usage = topics.get(&id)?;
         let recent = usage.recent(Instant::now());
         Some(TopicStats {
-            retained_messages: usage.retained.messages,
-            retained_bytes: usage.retained.bytes,
+            retained_messages: usage.retained.total().messages,
+            retained_bytes: usage.retained.total().bytes,
             messages_per_second: recent.messages as f64 / RATE_WINDOW.as_secs_f64(),
             bytes_per_second: recent.bytes as f64 / RATE_WINDOW.as_secs_f64(),
             delayed_messages: 0,
-            delayed_bytes: topics.get(&id.delay_log()).map_or(0, |log| log.retained.bytes),
+            delayed_bytes: topics.get(&id.delay_log()).map_or(0, |log| log.retained.local.bytes),
         })
     }
 
@@ -158,7 +175,8 @@ impl TopicUsage {
                 total: table.totals[&usage.name].traffic,
                 ..Row::default()
             });
-            row.retained += usage.retained;
+            row.retained += usage.retained.total();
+            row.archived_bytes += usage.retained.archived.bytes;
             row.total += usage.total;
             row.recent_bytes += usage.recent(now).bytes;
             row.has_first_partition |= id.partition() == Partition::FIRST;
@@ -185,13 +203,16 @@ impl TopicUsage {
         out.gauges("topic_retained_messages", help, series(|row| row.retained.messages))?;
         let help = "Size of the unexpired messages in the topic's partitions on this store";
         out.gauges("topic_retained_bytes", help, series(|row| row.retained.bytes))?;
+        let help = "The part of `trunkline_topic_retained_bytes` that is archived, for topics that have archived messages";
+        let archiving = rows.iter().filter(|row| row.archived_bytes > 0);
+        out.gauges("topic_archived_bytes", help, archiving.map(|row| ([("topic", &*row.name)], row.archived_bytes)))?;
         let help =
             "1 if this store has the topic's partition 0, and otherwise 0. The sum is the number of copies";
         out.gauges("topic_copies", help, series(|row| u64::from(row.has_first_partition)))?;
-        let help = "Size of the unexpired messages of all topics on this store, including omitted topics";
+        let help = "Size of the unexpired messages of all topics on this store's disk, including omitted topics";
         let table = self.0.locked();
         let named = table.by_id.values().filter(|usage| !usage.name.is_empty());
-        out.gauge("topics_retained_bytes", help, named.map(|usage| usage.retained.bytes).sum::<u64>())?;
+        out.gauge("topics_retained_bytes", help, named.map(|usage| usage.retained.local.bytes).sum::<u64>())?;
         let help = "Topics on this store that have no series because of `message-store.metrics-topics-max`";
         let topics = table.totals.len() - usize::from(table.totals.contains_key(""));
         out.gauge("topics_omitted", help, topics.saturating_sub(topics_max))
@@ -209,13 +230,37 @@ mod tests {
         Volume { messages, bytes: 100 * messages }
     }
 
+    fn local(messages: u64) -> Retained {
+        Retained { local: volume(messages), ..Retained::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn archived_messages_count_for_their_topic_but_not_for_the_disk() {
+        let mut registry = Registry::default();
+        let usage = TopicUsage::register(&mut registry, 4);
+        usage.record(TopicId(1), "a", Retained { local: volume(1), archived: volume(8) }, volume(0));
+        usage.record(TopicId(2), "b", local(2), volume(0));
+        let stats = usage.stats(TopicId(1)).unwrap();
+        assert_eq!((stats.retained_messages, stats.retained_bytes), (9, 900));
+        let mut text = String::new();
+        encode(&mut text, &registry).unwrap();
+        let sizes = text.lines().filter(|line| !line.starts_with('#') && line.contains("ed_bytes"));
+        let expected = [
+            r#"topic_retained_bytes{topic="a"} 900"#,
+            r#"topic_retained_bytes{topic="b"} 200"#,
+            r#"topic_archived_bytes{topic="a"} 800"#,
+            "topics_retained_bytes 300",
+        ];
+        assert_eq!(Vec::from_iter(sizes), expected);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn rates_cover_the_last_minute() {
         let (usage, id) = (TopicUsage::default(), TopicId(1));
         for _ in 0..90 {
             tokio::time::advance(Duration::from_secs(1)).await;
-            usage.record(id, "t", volume(7), volume(2));
-            usage.record(id, "t", volume(7), volume(1));
+            usage.record(id, "t", local(7), volume(2));
+            usage.record(id, "t", local(7), volume(1));
         }
         for (idle_seconds, rate) in [(0, 3.0), (30, 1.5), (30, 0.0)] {
             tokio::time::advance(Duration::from_secs(idle_seconds)).await;
@@ -230,8 +275,8 @@ mod tests {
         let (usage, layout) = (TopicUsage::default(), PartitionLayout { buckets: 4, groups: 1 });
         let ids =
             Vec::from_iter(layout.partition_ids(TopicId::new(1, Bucket(0)), PartitionCount::new(2).unwrap()));
-        usage.record(ids[0], "t", volume(1), volume(10));
-        usage.record(ids[1], "t", volume(2), volume(20));
+        usage.record(ids[0], "t", local(1), volume(10));
+        usage.record(ids[1], "t", local(2), volume(20));
         let rows = || {
             let rows = usage.rows().into_iter();
             Vec::from_iter(
@@ -250,7 +295,7 @@ mod tests {
         let mut registry = Registry::default();
         let usage = TopicUsage::register(&mut registry, 4);
         for n in 1..=5_000 {
-            usage.record(TopicId(n), &format!("t{n}"), volume(n), volume(5_001 - n));
+            usage.record(TopicId(n), &format!("t{n}"), local(n), volume(5_001 - n));
         }
         usage.forget(TopicId(5_000));
         let mut text = String::new();

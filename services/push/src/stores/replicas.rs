@@ -47,6 +47,8 @@ pub(crate) struct RecordStatus {
     pub(crate) never_stored: bool,
     /// The record had an ID and has since been trimmed.
     pub(crate) expired: bool,
+    /// Every replica that reports the trim also reports that the message may be archived.
+    pub(crate) archived: bool,
     /// The datacenters in which the record itself is durable.
     pub(crate) on_disk: BTreeSet<DatacenterName>,
     /// For a duplicate, the datacenters in which the original message is durable.
@@ -78,7 +80,10 @@ impl RecordStatus {
             self.sequenced = self.sequenced.max(Some(MessageId(response.message_id)));
         }
         self.never_stored |= response.beyond_end;
-        self.expired |= response.expired;
+        if response.expired {
+            self.archived = response.archived && (self.archived || !self.expired);
+            self.expired = true;
+        }
     }
 
     /// Returns the datacenters that store the message which has, or will get, the ID.
@@ -284,6 +289,22 @@ mod tests {
             &ResolveResponse { sequenced: true, count: 40, ..ResolveResponse::default() },
         );
         assert_eq!(status.count, 40);
+    }
+
+    #[test]
+    fn one_replica_that_knows_of_the_expiry_overrules_the_archive() {
+        let trimmed = |archived| ResolveResponse { expired: true, archived, ..ResolveResponse::default() };
+        let lagging = ResolveResponse { sequenced: true, message_id: 7, ..ResolveResponse::default() };
+        for (responses, expected) in [
+            ([trimmed(true), lagging], true),
+            ([lagging, trimmed(true)], true),
+            ([trimmed(true), trimmed(false)], false),
+            ([trimmed(false), trimmed(true)], false),
+        ] {
+            let mut status = RecordStatus::default();
+            responses.iter().for_each(|response| status.merge("mci".into(), response));
+            assert_eq!((status.expired, status.archived), (true, expected), "{responses:?}");
+        }
     }
 
     #[test]

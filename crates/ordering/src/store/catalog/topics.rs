@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use rustc_hash::FxHashMap;
+use trunkline_types::archive::{ArchiveState, ArchivedObject};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, MessageId, Partition, Sequence, TopicId};
 
@@ -171,6 +172,18 @@ impl TopicCatalog {
         }
     }
 
+    pub(super) fn stage_archived(
+        &mut self,
+        id: TopicId,
+        state: ArchiveState,
+        objects: &[ArchivedObject],
+        rows: &mut Vec<RowWrite>,
+    ) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.archive_mut().apply(id, state, objects, rows);
+        }
+    }
+
     pub(super) fn stage_open_from(
         &mut self,
         id: TopicId,
@@ -224,8 +237,8 @@ impl TopicCatalog {
         }
     }
 
-    /// Stages another store's state of a topic.
-    pub(super) fn stage_copy(&mut self, source: CopiedTopic, rows: &mut Vec<RowWrite>) {
+    /// Stages another store's state of a topic, and the rows of archived `objects` that it has sent.
+    pub(super) fn stage_copy(&mut self, source: CopiedTopic, objects: &[ArchivedObject], rows: &mut Vec<RowWrite>) {
         let id = source.topic;
         let key = (source.name.clone(), id.partition());
         if source.deleted_at == 0 && !source.name.is_empty() {
@@ -245,6 +258,9 @@ impl TopicCatalog {
         topic.set_options(source.options);
         (topic.deleted, topic.deleted_at) = (source.deleted_at > 0, source.deleted_at);
         (topic.compaction, topic.transactions) = (source.compaction, source.transactions);
+        if source.archive.is_some() || topic.archive().is_some() {
+            topic.archive_mut().apply_copy(id, source.archive.unwrap_or_default(), objects, rows);
+        }
         topic.trim(source.trimmed);
         // The copied rows may cover records that this store has already purged, so purge again from the start.
         topic.purged_below = MessageId::FIRST;
@@ -403,6 +419,16 @@ impl TopicCatalog {
     /// Restores a topic's latest compaction from disk at startup.
     pub fn recover_compaction(&mut self, id: TopicId, compaction: Option<Compaction>) {
         self.get_or_insert(id).compaction = compaction;
+    }
+
+    /// Restores the state of a topic's archive from disk at startup.
+    pub fn recover_archive(&mut self, id: TopicId, state: ArchiveState) {
+        self.get_or_insert(id).archive_mut().set_state(id, state, &mut Vec::new());
+    }
+
+    /// Restores the row of an archived object from disk at startup.
+    pub fn recover_archived_object(&mut self, id: TopicId, object: ArchivedObject) {
+        self.get_or_insert(id).archive_mut().insert(id, object, &mut Vec::new());
     }
 
     /// Restores, at startup, the ID of a deleted topic whose records have all been removed from disk.

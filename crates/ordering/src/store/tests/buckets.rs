@@ -33,6 +33,7 @@ fn stage_gain(store: &mut Store, event_index: u64, trimmed: MessageId) -> LogNo 
         next: MessageId(4),
         trimmed,
         compaction: None,
+        archive: None,
         transactions: TransactionBounds::default(),
     };
     let copied = CopiedIndex {

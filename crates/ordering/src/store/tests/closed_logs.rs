@@ -101,6 +101,7 @@ fn copy_closes_logs_and_tolerates_replay() {
         next: MessageId(4),
         trimmed: MessageId(1),
         compaction: None,
+        archive: None,
         transactions: TransactionBounds::default(),
     };
     let logs = vec![

@@ -97,6 +97,7 @@ fn copy_replaces_producers() {
         next: MessageId(9),
         trimmed: MessageId(1),
         compaction: None,
+        archive: None,
         transactions: TransactionBounds::default(),
     };
     let sequences = [((topic(1), key(1, 1).producer), IntervalSet::from_iter([1..8]))].into();

@@ -12,6 +12,7 @@ use trunkline_ordering::store::{CopiedTopic, Hold, TRIMMED_TOPIC, TransactionBou
 use trunkline_ports::{NodeContext, Pacer, Storage};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
+use trunkline_types::archive::{ArchiveState, ArchivedObject};
 use trunkline_types::limits::CONNECT_TIMEOUT;
 use trunkline_types::{Bucket, IntervalSet, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number, producer, producer_seq_run};
@@ -207,6 +208,8 @@ struct CopyValidator {
     ids: BTreeMap<TopicId, IdCounts>,
     /// The number of records that the stream describes only as trimmed.
     trimmed_records: u64,
+    /// The archived IDs of each topic that follow the objects which have arrived.
+    archived: BTreeMap<TopicId, Range<MessageId>>,
 }
 
 /// Counts the message IDs of one topic, to detect an incomplete copy.
@@ -251,6 +254,7 @@ impl CopyValidator {
             records_left: 0,
             ids: BTreeMap::new(),
             trimmed_records: 0,
+            archived: BTreeMap::new(),
         })
     }
 
@@ -310,6 +314,7 @@ impl CopyValidator {
             times: frame.times.iter().map(|time| self.time(time)).collect::<Result<_, _>>()?,
             aborted: self.aborted(&frame.aborted)?,
             holds: frame.holds.iter().map(|hold| self.hold(hold)).collect::<Result<_, _>>()?,
+            objects: frame.objects.iter().map(|copied| self.objects(copied)).collect::<Result<_, _>>()?,
             records_left: self.records_left,
             done: frame.done,
         };
@@ -334,6 +339,13 @@ impl CopyValidator {
         {
             return Err(Malformed("topics.topic_id"));
         }
+        let archive = copied.archive.map(ArchiveState::try_from).transpose()?;
+        if let Some(ids) = archive.map(|state| state.ids()).filter(|ids| !ids.is_empty()) {
+            if ids.end.0 != earliest {
+                return Err(Malformed("topics.archive"));
+            }
+            self.archived.insert(id, ids);
+        }
         let options = convert::options_bytes(topic.options.as_ref());
         Ok(CopiedTopic {
             topic: id,
@@ -343,6 +355,7 @@ impl CopyValidator {
             next: MessageId(next),
             trimmed: MessageId(earliest),
             compaction: convert::compaction(copied.compaction)?,
+            archive,
             transactions: TransactionBounds::from_raw((
                 number(copied.open_from, "topics.open_from")?,
                 number(copied.aborted_below, "topics.aborted_below")?,
@@ -419,6 +432,20 @@ impl CopyValidator {
             return Err(Malformed("holds"));
         }
         Ok((topic, Hold { ids: MessageId::range(ids), ended_ms: number(copied.ended_ms, "holds.ended_ms")? }))
+    }
+
+    /// A gap is valid. The receiver may have those rows, and otherwise its archive is incomplete, like the source's.
+    fn objects(&mut self, copied: &internal::CopiedObjects) -> Result<(TopicId, Vec<ArchivedObject>), Malformed> {
+        let topic = TopicId(copied.topic_id);
+        let rest = self.archived.get_mut(&topic).ok_or(Malformed("objects.topic_id"))?;
+        let objects: Vec<_> = copied.objects.iter().map(ArchivedObject::try_from).collect::<Result<_, _>>()?;
+        for object in &objects {
+            if object.end <= rest.start || object.end > rest.end {
+                return Err(Malformed("objects.end"));
+            }
+            rest.start = object.end;
+        }
+        Ok((topic, objects))
     }
 
     /// Adjacent ranges stay apart, so that every store has the same rows, and a repeated range overlaps no other.
@@ -586,6 +613,40 @@ mod tests {
         }
         let frame = CopyIndexResponse { event_index: u64::MAX, ..valid() };
         assert_eq!(CopyValidator::new(LocalIndex::default(), &frame).err(), Some(Malformed("event_index")));
+    }
+
+    #[test]
+    fn objects_must_ascend_within_the_archive_of_their_topic() {
+        let object = |first, end| {
+            ArchivedObject { first: MessageId(first), end: MessageId(end), ..ArchivedObject::default() }.into()
+        };
+        let page = |objects| internal::CopiedObjects { topic_id: topic(1).0, objects };
+        let valid = || CopyIndexResponse {
+            topics: vec![internal::CopiedTopic {
+                earliest: 9,
+                archive: Some(internal::ArchiveState { next_serial: 2, earliest: 3, below: 9 }),
+                ..copied_topic(1, 9)
+            }],
+            objects: vec![page(vec![object(1, 5)]), page(vec![object(5, 7), object(7, 9)])],
+            ..CopyIndexResponse::default()
+        };
+        type Change = fn(&mut CopyIndexResponse);
+        let cases: [(&str, Option<&str>, Change); 7] = [
+            ("whole", None, |_| {}),
+            ("the receiver has a row", None, |frame| drop(frame.objects[1].objects.remove(0))),
+            ("descending", Some("objects.end"), |frame| frame.objects.reverse()),
+            ("expired", Some("objects.end"), |frame| frame.objects[0].objects[0].end = 3),
+            ("not archived", Some("objects.end"), |frame| frame.objects[1].objects[1].end = 10),
+            ("no archive", Some("objects.topic_id"), |frame| frame.topics[0].archive = None),
+            ("the log overlaps the archive", Some("topics.archive"), |frame| frame.topics[0].earliest = 8),
+        ];
+        for (name, expected, change) in cases {
+            let mut frame = valid();
+            change(&mut frame);
+            let local = LocalIndex { buckets: [Bucket(3)].into(), ..LocalIndex::default() };
+            let result = CopyValidator::new(local, &frame).unwrap().validate(frame);
+            assert_eq!(result.err().map(|malformed| malformed.0), expected, "{name}");
+        }
     }
 
     #[test]

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use trunkline_api::Message;
 use trunkline_api::v1::Topic;
-use trunkline_ordering::store::{Hold, LogNo};
+use trunkline_ordering::store::{ArchiveIndex, Hold, LogNo};
 use trunkline_ports::{Storage, StorageError};
 use trunkline_rpc::{Receiver, Responder};
 use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX};
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
-    self, CopiedAborts, CopiedHold, CopiedLog, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic,
+    self, CopiedAborts, CopiedHold, CopiedLog, CopiedObjects, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic,
     CopyIndexRequest, CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
 };
 
@@ -28,7 +28,7 @@ use crate::mailbox::input::{CatchUpInput, IndexSnapshot};
 use crate::rpc_context::{RpcContext, Workers, first_request};
 use crate::state::StoreState;
 
-/// The maximum number of index rows per message. A row takes about 40 bytes.
+/// The maximum number of index rows per message. A row takes about 40 bytes, and that of an archived object about 70.
 const ROWS_MAX: usize = 2_000;
 
 /// Returns the catalog's state for `buckets`. The snapshot holds `guard` until it has been sent.
@@ -61,6 +61,8 @@ pub(super) fn snapshot(
             ranges: convert::pack_ranges(numbers),
         }));
     }
+    let existing = topics.iter().filter(|(_, topic)| !topic.deleted);
+    let archives = existing.filter_map(|(id, topic)| Some((*id, topic.archive_snapshot()?))).collect();
     let topics = topics.into_iter().map(|(id, topic)| CopiedTopic {
         topic: Some(Topic {
             name: topic.name.clone(),
@@ -71,6 +73,7 @@ pub(super) fn snapshot(
         next_id: topic.staged_next.0,
         earliest: topic.earliest().0,
         compaction: topic.compaction.map(Into::into),
+        archive: topic.archive().filter(|_| !topic.deleted).map(|archive| archive.state().into()),
         open_from: topic.transactions.open_from.unwrap_or_default().0,
         aborted_below: if topic.deleted { 0 } else { topic.transactions.aborted_below.0 },
         held_below: if topic.deleted { 0 } else { topic.transactions.held_below.0 },
@@ -92,6 +95,7 @@ pub(super) fn snapshot(
         in_memory: store.catalog.logs().unfinished_in(group).collect(),
         topics: topics.chain(purged).collect(),
         producers,
+        archives,
         incarnations_ended: ended.collect(),
         everywhere: store.catalog.groups().durable_everywhere(group),
         next_log: store.catalog.logs().next_log(),
@@ -116,7 +120,7 @@ pub(crate) async fn serve(
     let (requested, storage) = (buckets.clone(), &*rpc.storage);
     let snapshot =
         rpc.handle.request(|reply| CatchUpInput::CopySnapshot { group, buckets: requested, reply }).await??;
-    let IndexSnapshot { mut logs, in_memory, topics, producers, next_log, guard, .. } = snapshot;
+    let IndexSnapshot { mut logs, in_memory, topics, producers, archives, next_log, guard, .. } = snapshot;
     // The receiver has no cursor for a log that it has completely, so the whole order would be sent and counted again.
     logs.retain(|log| !convert::log_id(log.log).is_ok_and(|log| cursors.has_closed(&log)));
     let first = CopyIndexResponse {
@@ -150,6 +154,11 @@ pub(crate) async fn serve(
     }
     for producers in pages(producers, PAGE_BYTES_MAX) {
         responses.send(&CopyIndexResponse { producers, ..CopyIndexResponse::default() }).await?;
+    }
+    for (topic, archive) in archives {
+        for page in object_pages(topic, &archive, cursors.topic(topic).archived_from) {
+            responses.send(&CopyIndexResponse { objects: vec![page], ..CopyIndexResponse::default() }).await?;
+        }
     }
     // The rows of a dropped bucket may have been deleted during the copy.
     if guard.has_changed().unwrap_or(true) {
@@ -244,6 +253,15 @@ pub(super) fn pages<M: Message>(entries: Vec<M>, bytes_max: usize) -> Vec<Vec<M>
         }
     }
     pages
+}
+
+/// Returns the rows of archived objects that a receiver with this `cursor` needs.
+fn object_pages(topic: TopicId, archive: &ArchiveIndex, cursor: MessageId) -> impl Iterator<Item = CopiedObjects> + '_ {
+    let mut rows = archive.objects_to_copy(cursor);
+    std::iter::from_fn(move || {
+        let objects: Vec<_> = rows.by_ref().take(ROWS_MAX).map(|object| (*object).into()).collect();
+        (!objects.is_empty()).then_some(CopiedObjects { topic_id: topic.0, objects })
+    })
 }
 
 /// Sends the commit times of a topic's messages `ids`.
@@ -381,8 +399,26 @@ async fn send_sequences(
 #[cfg(test)]
 mod tests {
     use trunkline_api::v1::TopicOptions;
+    use trunkline_ordering::store::Catalog;
+    use trunkline_types::archive::{ArchiveState, ArchivedObject};
 
     use super::*;
+
+    #[test]
+    fn archived_objects_span_several_pages() {
+        let (topic, count, mut catalog) = (TopicId(1), 5_000, Catalog::new(vec![true], 1));
+        let state = ArchiveState { next_serial: 1, earliest: MessageId::FIRST, below: MessageId(count + 1) };
+        catalog.topics_mut().recover_archive(topic, state);
+        for id in (1..=count).map(MessageId) {
+            let object = ArchivedObject { first: id, end: id + 1, ..ArchivedObject::default() };
+            catalog.topics_mut().recover_archived_object(topic, object);
+        }
+        let archive = catalog.topic(topic).unwrap().archive().unwrap();
+        for (cursor, expected) in [(0, vec![2_000, 2_000, 1_000]), (4_001, vec![1_001]), (5_001, vec![1])] {
+            let pages = object_pages(topic, archive, MessageId(cursor));
+            assert_eq!(Vec::from_iter(pages.map(|page| page.objects.len())), expected, "{cursor}");
+        }
+    }
 
     #[test]
     fn large_topics_span_several_pages() {
