@@ -365,4 +365,8 @@ pub trait Storage: Send + Sync + 'static {
     /// Starts to give the space of the payloads that have been deleted so far back to the file system, even if it is too
     /// little for the storage to reclaim by itself. The work runs in the background, and ends early at a restart.
     fn reclaim_space(&self) {}
+
+    /// Lets the storage keep more deleted payloads than usual while the disk is less than `below_percent` full, so that it copies
+    /// fewer of the others. Use it if most payloads are deleted soon, but at different times. 0, the default, never does.
+    fn relax_reclaiming(&self, _below_percent: u8) {}
 }

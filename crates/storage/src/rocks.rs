@@ -326,4 +326,8 @@ impl Storage for RocksStorage {
     fn reclaim_space(&self) {
         self.shared.is_sweep_requested.store(true, Ordering::SeqCst);
     }
+
+    fn relax_reclaiming(&self, below_percent: u8) {
+        self.shared.relaxed_below_percent.store(below_percent, Ordering::Relaxed);
+    }
 }

@@ -152,6 +152,7 @@ impl Cleaner<'_> {
             sweep: &self.sweep,
             options: &self.options,
             disk,
+            relaxed_below_percent: self.shared.relaxed_below_percent.load(Ordering::Relaxed),
             now: Instant::now(),
             now_ms: self.shared.now_ms(),
         })

@@ -1,7 +1,7 @@
 //! The state that a database's handle, threads and readers share.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -100,6 +100,8 @@ pub(super) struct Shared {
     ballast: Option<Ballast>,
     /// Asks the cleaner to rewrite every segment that has a noticeable amount of garbage.
     pub(super) is_sweep_requested: AtomicBool,
+    /// The argument of the latest `Storage::relax_reclaiming`.
+    pub(super) relaxed_below_percent: AtomicU8,
     pub(super) erasure: Erasure,
     pub(super) metrics: Metrics,
     /// Limits the concurrent disk reads.
@@ -143,6 +145,7 @@ impl Shared {
             disk_space: DiskSpace::new(path, options.disk_reserve),
             ballast: integrity.as_ref().map(|integrity| Ballast::new(integrity.directory())),
             is_sweep_requested: AtomicBool::new(false),
+            relaxed_below_percent: AtomicU8::new(0),
             erasure: Erasure::new(options.erasure_deadline),
             metrics: Metrics::default(),
             reads: permits(options.parallel_reads),

@@ -1,6 +1,12 @@
 //! Decides which segments the cleaner rewrites. It is the greedy policy of log-structured file systems (Rosenblum and
 //! Ousterhout, SOSP '91): the emptiest segments go first, and only while there is too much garbage. In addition, a
 //! segment is rewritten when its deleted data is due for erasure.
+//!
+//! In a store that archives, every segment dies gradually, and the greedy policy would copy its payloads again and again. Such a
+//! store *relaxes* the policy while its disk has room: a segment then stays until it is mostly garbage.
+
+#[cfg(test)]
+mod staggered;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +29,11 @@ const DEAD_BYTES_MIN: u64 = 2 * MIB;
 /// The allowance for all garbage, which includes the rows in log segments. They are garbage after a checkpoint.
 const GARBAGE_PERCENT: u64 = 10;
 const GARBAGE_BYTES_EXTRA: u64 = 64 * MIB;
+/// [`GARBAGE_BYTES_EXTRA`] is limited to the size of the disk divided by this number.
+const GARBAGE_DISK_DIVISOR: u64 = 20;
+/// The relaxed policy rewrites only segments with this percentage of garbage. It thus copies at most two of three bytes that are
+/// written, and sorting copies each once.
+const RELAXED_PERCENT: u64 = 60;
 /// Replaces both allowances when the disk is nearly full.
 const NEARLY_FULL_PERCENT: u64 = 1;
 /// A sweep rewrites the segments in which more than this percentage of the payload bytes is dead.
@@ -47,6 +58,8 @@ pub(super) struct Policy<'a> {
     pub(super) sweep: &'a BTreeSet<u32>,
     pub(super) options: &'a Options,
     pub(super) disk: Option<DiskUsage>,
+    /// The policy is relaxed while less than this percentage of the disk is used.
+    pub(super) relaxed_below_percent: u8,
     pub(super) now: Instant,
     /// The wall-clock time in milliseconds.
     pub(super) now_ms: u64,
@@ -173,10 +186,8 @@ impl Policy<'_> {
     /// Returns the segments with the highest share of garbage, as many as it takes to remove the excess.
     fn emptiest(&self, live_bytes_max: u64) -> Vec<u32> {
         let mut excess = self.excess();
-        let is_useful = |(_, segment, garbage): &(u32, &Segment, u64)| {
-            *garbage > 0 && segment.live_bytes() <= live_bytes_max
-        };
-        let mut candidates: Vec<_> = self.candidates().filter(is_useful).collect();
+        let fits = |(_, segment, _): &(u32, &Segment, u64)| segment.live_bytes() <= live_bytes_max;
+        let mut candidates: Vec<_> = self.worth_cleaning().filter(fits).collect();
         candidates.sort_by_key(|(_, segment, garbage)| segment.live_bytes() * 1_000 / garbage);
         let needed = candidates.into_iter().take_while(|(.., garbage)| {
             let is_needed = excess > 0;
@@ -195,7 +206,18 @@ impl Policy<'_> {
             return garbage.saturating_sub(percent(NEARLY_FULL_PERCENT).max(DEAD_BYTES_MIN));
         }
         let excess_dead = dead.saturating_sub(percent(DEAD_PERCENT).max(DEAD_BYTES_MIN));
-        excess_dead.max(garbage.saturating_sub(percent(GARBAGE_PERCENT) + GARBAGE_BYTES_EXTRA))
+        let by_disk = self.disk.map_or(u64::MAX, |disk| (disk.used + disk.free) / GARBAGE_DISK_DIVISOR);
+        let allowance = percent(GARBAGE_PERCENT) + GARBAGE_BYTES_EXTRA.min(by_disk);
+        let excess = excess_dead.max(garbage.saturating_sub(allowance));
+        excess.min(self.worth_cleaning().map(|(.., garbage)| garbage).sum())
+    }
+
+    /// Returns the candidates that may be rewritten to remove garbage.
+    fn worth_cleaning(&self) -> impl Iterator<Item = (u32, &Segment, u64)> {
+        let percent_min = if self.is_relaxed() { RELAXED_PERCENT } else { 0 };
+        self.candidates().filter(move |(_, segment, garbage)| {
+            *garbage > 0 && garbage * 100 >= (segment.live_bytes() + garbage) * percent_min
+        })
     }
 
     /// Returns the segments that may be rewritten now, each with its bytes of garbage.
@@ -213,6 +235,12 @@ impl Policy<'_> {
     /// Returns the candidates that belong to the sweep.
     fn swept(&self) -> impl Iterator<Item = (u32, &Segment, u64)> {
         self.candidates().filter(|(number, ..)| self.sweep.contains(number))
+    }
+
+    fn is_relaxed(&self) -> bool {
+        let has_room =
+            |disk: DiskUsage| disk.used < (disk.used + disk.free) / 100 * u64::from(self.relaxed_below_percent);
+        self.disk.is_some_and(has_room) && !self.is_nearly_full()
     }
 
     fn is_nearly_full(&self) -> bool {
@@ -262,6 +290,7 @@ mod tests {
             disk: Some(disk),
             now: Instant::now(),
             now_ms: NOW_MS,
+            relaxed_below_percent: 0,
         }
         .victims(is_quiet)
     }
@@ -275,7 +304,7 @@ mod tests {
             let options = &Options { erasure_deadline: Duration::from_secs(seconds), ..Options::default() };
             let (sweep, disk, now) = (&BTreeSet::new(), Some(disk), Instant::now());
             assert_eq!(
-                Policy { segments: &segments, sweep, options, disk, now, now_ms: 0 }.rate_min(),
+                Policy { segments: &segments, sweep, options, disk, now, now_ms: 0, relaxed_below_percent: 0 }.rate_min(),
                 rate_min
             );
         }
@@ -299,6 +328,7 @@ mod tests {
             disk: Some(ROOMY),
             now: Instant::now(),
             now_ms: NOW_MS,
+            relaxed_below_percent: 0,
         };
         assert_eq!(idle.victims(false), [0; 0]);
         let sweep = idle.worth_sweeping();
@@ -341,6 +371,7 @@ mod tests {
                 disk: None,
                 now: Instant::now(),
                 now_ms: NOW_MS,
+                relaxed_below_percent: 0,
             }
             .rate()
         };
@@ -396,6 +427,7 @@ mod tests {
                 disk,
                 now,
                 now_ms: NOW_MS,
+                relaxed_below_percent: 0,
             }
             .segment_bytes()
         };
