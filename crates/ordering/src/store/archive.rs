@@ -56,7 +56,8 @@ impl ArchiveIndex {
 
     /// Returns `true` if every archived ID has a row.
     pub fn is_complete(&self) -> bool {
-        let expired = self.objects.front().map_or(0, |first| self.state.earliest.saturating_since(first.first));
+        let expired =
+            self.objects.front().map_or(0, |first| self.state.earliest.saturating_since(first.first));
         self.totals.ids - expired == self.state.below.saturating_since(self.state.earliest)
     }
 
@@ -70,7 +71,11 @@ impl ArchiveIndex {
     pub fn message_bytes(&self) -> u64 {
         let Some(first) = self.objects.front() else { return 0 };
         let expired_ids = self.state.earliest.saturating_since(first.first);
-        self.totals.message_bytes.saturating_sub(scale(first.message_bytes, expired_ids, first.end - first.first))
+        self.totals.message_bytes.saturating_sub(scale(
+            first.message_bytes,
+            expired_ids,
+            first.end - first.first,
+        ))
     }
 
     /// Returns the size of the messages in the objects that start at `from` or later, and have no expired message. It never

@@ -111,11 +111,6 @@ impl SizeTracker {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
-    /// Returns the totals for consecutive ranges of messages, in ID order. The first range may have partly expired.
-    pub fn chunks(&self) -> impl Iterator<Item = &SizeChunk> {
-        self.chunks.iter()
-    }
-
     /// Returns the ID of the next message whose size must be passed to [`Self::add`].
     pub fn next(&self) -> MessageId {
         self.next
@@ -341,9 +336,14 @@ mod tests {
         let mut sizes = SizeTracker::new(0, MessageId(1));
         (0..1_000).for_each(|_| sizes.add(1, KIB));
         assert_eq!(sizes.bytes_in(MessageId(8)..MessageId(901)), 893 * KIB);
-        assert_eq!(sizes.bytes_in(MessageId(991)..MessageId(2_000)), 10 * KIB, "later ones are not counted yet");
+        assert_eq!(
+            sizes.bytes_in(MessageId(991)..MessageId(2_000)),
+            10 * KIB,
+            "later ones are not counted yet"
+        );
         assert_eq!(sizes.bytes_in(MessageId(9)..MessageId(9)), 0);
-        let starts = [0, 100 * KIB, 100 * KIB + 1, 1_000 * KIB, 1_001 * KIB].map(|bytes| sizes.start_of_last(bytes));
+        let starts =
+            [0, 100 * KIB, 100 * KIB + 1, 1_000 * KIB, 1_001 * KIB].map(|bytes| sizes.start_of_last(bytes));
         assert_eq!(starts.map(|id| id.map(|id| id.0)), [Some(1_001), Some(901), Some(900), Some(1), None]);
     }
 

@@ -163,7 +163,10 @@ impl Cursors {
             let sequences_from =
                 MessageId(convert::positive(cursor.sequences_from, "cursors.topics.sequences_from")?);
             let (aborted_from, archived_from) = (aborted_from(cursor), MessageId(cursor.archived_from));
-            Ok((TopicId(cursor.topic_id), TopicCursor { times_from, sequences_from, aborted_from, archived_from }))
+            Ok((
+                TopicId(cursor.topic_id),
+                TopicCursor { times_from, sequences_from, aborted_from, archived_from },
+            ))
         };
         let closed = cursors.closed.iter().map(closed).collect::<Result<_, Malformed>>()?;
         Ok(Self {

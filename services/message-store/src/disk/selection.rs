@@ -8,7 +8,7 @@ use trunkline_api::Message as _;
 use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::{Storage, StorageError};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{ChunkedPayload, SelectedBatch};
+use trunkline_wire::internal::{ChunkedPayload, SelectedBatch, StoredBatch};
 
 use crate::disk::log_batch::LogBatch;
 use crate::disk::rows::{self, ROWS_MAX};
@@ -83,13 +83,17 @@ impl<'a> Selection<'a> {
     /// the selection are left out only if the previous message is among them.
     pub(crate) fn stored_bytes(&self, find: impl Fn(MessageId) -> Option<IndexRun>) -> u64 {
         let (stored, previous) = (&self.batch.stored, self.ids.start - 1);
-        if stored.count == 1 {
-            return stored.stored_bytes() + ChunkedPayload::from_batch(stored).map_or(0, |large| large.bytes);
-        }
-        let is_rest = find(previous).is_some_and(|run| self.has(&run, previous));
-        let from = if is_rest { self.ranges[0] } else { 0 };
-        stored.stored_bytes_of(from..stored.count)
+        let is_rest = stored.count > 1 && find(previous).is_some_and(|run| self.has(&run, previous));
+        stored_bytes_from(stored, if is_rest { self.ranges[0] } else { 0 })
     }
+}
+
+/// Returns the bytes that the records of `batch` from `offset` on add to the size of their topic, with their large payload.
+pub(crate) fn stored_bytes_from(batch: &StoredBatch, offset: u32) -> u64 {
+    if batch.count == 1 {
+        return batch.stored_bytes() + ChunkedPayload::from_batch(batch).map_or(0, |large| large.bytes);
+    }
+    batch.stored_bytes_of(offset..batch.count)
 }
 
 impl From<Selection<'_>> for SelectedBatch {

@@ -358,7 +358,9 @@ impl WriteBatcher {
                 batch.put(keys::HOLDS, keys::hold_key(topic, hold.ids.end - 1), value);
             }
             RowWrite::Archive { topic, state } => put_archive(batch, topic, ArchiveRow::State(state)),
-            RowWrite::ArchivedObject { topic, object } => put_archive(batch, topic, ArchiveRow::Object(object)),
+            RowWrite::ArchivedObject { topic, object } => {
+                put_archive(batch, topic, ArchiveRow::Object(object))
+            }
             RowWrite::RemoveArchivedObject { topic, end } => {
                 batch.delete(keys::ARCHIVE, ArchiveRow::object_key(topic, end));
             }

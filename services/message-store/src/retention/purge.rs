@@ -361,7 +361,8 @@ fn delete_transaction_rows(store: &mut StoreState, id: TopicId) {
     let (bounds, below) = (topic.transactions, topic.purged_below);
     if bounds.aborted_below.0 > 0 {
         let archived = topic.archive().and_then(|archive| archive.state().first());
-        let (from, to) = (keys::topic_key(id), keys::id_key(id, archived.map_or(below, |first| first.min(below))));
+        let (from, to) =
+            (keys::topic_key(id), keys::id_key(id, archived.map_or(below, |first| first.min(below))));
         store.batcher.edit_batch(|batch| batch.delete_range(keys::ABORTED, from, to));
     }
     if bounds.held_below.0 > 0 {

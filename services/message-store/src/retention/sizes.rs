@@ -178,16 +178,9 @@ impl TopicSizes {
         self.topics.get(&topic).map_or((MessageId::FIRST, 0), |state| state.excess)
     }
 
-    /// Estimates the size of the messages in the topic's own log that are below the ID `below`, as of the last count. It is 0
-    /// while the topic is not measured yet.
-    pub(crate) fn local_bytes_below(&self, topic: TopicId, below: MessageId) -> u64 {
-        self.topics.get(&topic).map_or(0, |state| state.sizes.bytes_in(state.ids.start..below))
-    }
-
-    /// Estimates the ID below which the messages in the topic's own log exceed `limit` bytes, as of the last count. It is at
-    /// most the start of that log if none do.
-    pub(crate) fn local_excess_below(&self, topic: TopicId, limit: u64) -> MessageId {
-        self.topics.get(&topic).and_then(|state| state.sizes.start_of_last(limit)).unwrap_or(MessageId::FIRST)
+    /// Returns the sizes of the messages in the topic's own log, as of the last count.
+    pub(crate) fn local(&self, topic: TopicId) -> Option<&SizeTracker> {
+        self.topics.get(&topic).map(|state| &state.sizes)
     }
 
     /// Returns the topic's current size and rates, or `None` if its saved sizes are still being loaded.
@@ -376,7 +369,8 @@ impl TopicSizes {
                 Some(archive) => archive.excess_below(&state.sizes),
                 None => state.sizes.excess_below(),
             };
-            (state.ids, state.archived, state.excess) = (readable_ids(topic), archived(topic), (excess_below, limit));
+            (state.ids, state.archived, state.excess) =
+                (readable_ids(topic), archived(topic), (excess_below, limit));
             if topic.options().can_share_keys(id) {
                 state.excess.0 = state.excess.0.min(state.expirable_below);
             }

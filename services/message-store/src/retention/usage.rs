@@ -205,11 +205,16 @@ impl TopicUsage {
         out.gauges("topic_retained_bytes", help, series(|row| row.retained.bytes))?;
         let help = "The part of `trunkline_topic_retained_bytes` that is archived, for topics that have archived messages";
         let archiving = rows.iter().filter(|row| row.archived_bytes > 0);
-        out.gauges("topic_archived_bytes", help, archiving.map(|row| ([("topic", &*row.name)], row.archived_bytes)))?;
+        out.gauges(
+            "topic_archived_bytes",
+            help,
+            archiving.map(|row| ([("topic", &*row.name)], row.archived_bytes)),
+        )?;
         let help =
             "1 if this store has the topic's partition 0, and otherwise 0. The sum is the number of copies";
         out.gauges("topic_copies", help, series(|row| u64::from(row.has_first_partition)))?;
-        let help = "Size of the unexpired messages of all topics on this store's disk, including omitted topics";
+        let help =
+            "Size of the unexpired messages of all topics on this store's disk, including omitted topics";
         let table = self.0.locked();
         let named = table.by_id.values().filter(|usage| !usage.name.is_empty());
         out.gauge("topics_retained_bytes", help, named.map(|usage| usage.retained.local.bytes).sum::<u64>())?;

@@ -3,6 +3,7 @@
 mod cluster;
 mod reader;
 
+mod archive_index;
 mod batches;
 mod catch_up;
 mod chaos;

@@ -238,7 +238,12 @@ impl TopicCatalog {
     }
 
     /// Stages another store's state of a topic, and the rows of archived `objects` that it has sent.
-    pub(super) fn stage_copy(&mut self, source: CopiedTopic, objects: &[ArchivedObject], rows: &mut Vec<RowWrite>) {
+    pub(super) fn stage_copy(
+        &mut self,
+        source: CopiedTopic,
+        objects: &[ArchivedObject],
+        rows: &mut Vec<RowWrite>,
+    ) {
         let id = source.topic;
         let key = (source.name.clone(), id.partition());
         if source.deleted_at == 0 && !source.name.is_empty() {

@@ -10,7 +10,14 @@ const KIB: u64 = 1 << 10;
 fn object(serial: u64, first: u64, end: u64) -> ArchivedObject {
     let message_bytes = (end - first) * KIB;
     let (first, end) = (MessageId(first), MessageId(end));
-    ArchivedObject { serial, first, end, bytes: message_bytes + 100, message_bytes, ..ArchivedObject::default() }
+    ArchivedObject {
+        serial,
+        first,
+        end,
+        bytes: message_bytes + 100,
+        message_bytes,
+        ..ArchivedObject::default()
+    }
 }
 
 fn state(next_serial: u64, earliest: u64, below: u64) -> ArchiveState {
@@ -57,7 +64,8 @@ fn copy(store: &mut Store, archive: Option<ArchiveState>, objects: &[ArchivedObj
         transactions: TransactionBounds::default(),
     };
     let objects = [(topic(1), objects.to_vec())].into();
-    let copied = CopiedIndex { topics: vec![copied_topic], objects, event_index: 9, ..CopiedIndex::default() };
+    let copied =
+        CopiedIndex { topics: vec![copied_topic], objects, event_index: 9, ..CopiedIndex::default() };
     let mut rows = Vec::new();
     store.catalog.buckets_mut().stage_copied_index(Bucket(0), 9, &mut Vec::new());
     store.catalog.stage_copy(GROUP, copied, &mut rows, &mut store.unpublished);
@@ -79,7 +87,8 @@ fn archived_messages_leave_the_log_without_expiring() {
     assert_eq!((index.first_unexpired(), index.earliest()), (MessageId(1), MessageId(301)));
     assert_eq!(store.watermark(1), 300, "the store does not wait for archived records");
     assert_eq!(store.catalog.begin_purge(topic(1)).map(|plan| plan.until), Some(MessageId(301)));
-    let found = [0, 1, 100, 101, 300, 301].map(|id| archive(&store).object_of(MessageId(id)).map(|row| row.end.0));
+    let found =
+        [0, 1, 100, 101, 300, 301].map(|id| archive(&store).object_of(MessageId(id)).map(|row| row.end.0));
     assert_eq!(found, [None, Some(101), Some(101), Some(201), Some(301), None]);
     assert!(archive(&store).is_complete());
 }
@@ -105,7 +114,10 @@ fn trims_remove_rows_and_their_bytes() {
     let mut store = archiving();
     store.stage(archived(state(2, 126, 301), &[]));
     let index = archive(&store);
-    assert_eq!((ends(&store), index.object_of(MessageId(125)), index.is_complete()), (vec![201, 301], None, true));
+    assert_eq!(
+        (ends(&store), index.object_of(MessageId(125)), index.is_complete()),
+        (vec![201, 301], None, true)
+    );
     assert_eq!((index.message_bytes(), index.object_bytes()), (175 * KIB, 200 * KIB + 200));
     assert_eq!([1, 201, 202].map(|from| index.message_bytes_from(MessageId(from)) / KIB), [100, 100, 0]);
 
@@ -133,7 +145,11 @@ fn replacement_must_match_the_first_row() {
         let mut store = archiving();
         store.stage(archived(state(3, 50, 301), &[replacement]));
         let first = if is_accepted { replacement } else { object(0, 1, 101) };
-        assert_eq!(*archive(&store).objects(), [first, object(0, 101, 201), object(1, 201, 301)], "{replacement:?}");
+        assert_eq!(
+            *archive(&store).objects(),
+            [first, object(0, 101, 201), object(1, 201, 301)],
+            "{replacement:?}"
+        );
         assert_eq!((archive(&store).is_complete(), archive(&store).message_bytes()), (true, 251 * KIB));
     }
 }

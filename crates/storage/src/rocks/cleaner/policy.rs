@@ -238,8 +238,9 @@ impl Policy<'_> {
     }
 
     fn is_relaxed(&self) -> bool {
-        let has_room =
-            |disk: DiskUsage| disk.used < (disk.used + disk.free) / 100 * u64::from(self.relaxed_below_percent);
+        let has_room = |disk: DiskUsage| {
+            disk.used < (disk.used + disk.free) / 100 * u64::from(self.relaxed_below_percent)
+        };
         self.disk.is_some_and(has_room) && !self.is_nearly_full()
     }
 
@@ -304,7 +305,16 @@ mod tests {
             let options = &Options { erasure_deadline: Duration::from_secs(seconds), ..Options::default() };
             let (sweep, disk, now) = (&BTreeSet::new(), Some(disk), Instant::now());
             assert_eq!(
-                Policy { segments: &segments, sweep, options, disk, now, now_ms: 0, relaxed_below_percent: 0 }.rate_min(),
+                Policy {
+                    segments: &segments,
+                    sweep,
+                    options,
+                    disk,
+                    now,
+                    now_ms: 0,
+                    relaxed_below_percent: 0
+                }
+                .rate_min(),
                 rate_min
             );
         }

@@ -44,7 +44,8 @@ impl ArchiveRow {
                 (id_key(topic, STATE), value.with_u64(state.below.0).into())
             }
             Self::Object(object) => {
-                let name = Fields::EMPTY.with_u64(object.serial).with_u64(object.first.0).with(&object.digest.0);
+                let name =
+                    Fields::EMPTY.with_u64(object.serial).with_u64(object.first.0).with(&object.digest.0);
                 let sizes = Fields::EMPTY.with_u64(object.bytes).with_u32(object.footer_bytes);
                 let rest = sizes.with_u64(object.message_bytes).with_u64(object.commit_time_max_ms);
                 let rest = rest.with_u64(object.aborted);
@@ -106,8 +107,17 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let state = ArchiveState { next_serial: 2, earliest: MessageId(4), below: MessageId(9) };
-        let plain =
-            [&number(1)[..], &number(2), &[7; 16], &number(40), &[0, 0, 0, 5], &number(30), &number(6), &number(3)].concat();
+        let plain = [
+            &number(1)[..],
+            &number(2),
+            &[7; 16],
+            &number(40),
+            &[0, 0, 0, 5],
+            &number(30),
+            &number(6),
+            &number(3),
+        ]
+        .concat();
         let with_timestamp = ArchivedObject { timestamp_max_ms: Some(0), ..object() };
         for (row, id, value) in [
             (ArchiveRow::State(state), 0, [number(2), number(4), number(9)].concat()),
@@ -127,7 +137,9 @@ mod tests {
         let (key, value) = ArchiveRow::Object(object()).encode(TOPIC);
         assert_eq!(ArchiveRow::decode(&key, &value[..value.len() - 1]), None);
         let state = ArchiveState { next_serial: 2, earliest: MessageId(9), below: MessageId(4) };
-        for row in [ArchiveRow::State(state), ArchiveRow::Object(ArchivedObject { first: MessageId(9), ..object() })] {
+        for row in
+            [ArchiveRow::State(state), ArchiveRow::Object(ArchivedObject { first: MessageId(9), ..object() })]
+        {
             let (key, value) = row.encode(TOPIC);
             assert_eq!(ArchiveRow::decode(&key, &value), None, "{row:?}");
         }

@@ -435,10 +435,14 @@ impl CopyValidator {
     }
 
     /// A gap is valid. The receiver may have those rows, and otherwise its archive is incomplete, like the source's.
-    fn objects(&mut self, copied: &internal::CopiedObjects) -> Result<(TopicId, Vec<ArchivedObject>), Malformed> {
+    fn objects(
+        &mut self,
+        copied: &internal::CopiedObjects,
+    ) -> Result<(TopicId, Vec<ArchivedObject>), Malformed> {
         let topic = TopicId(copied.topic_id);
         let rest = self.archived.get_mut(&topic).ok_or(Malformed("objects.topic_id"))?;
-        let objects: Vec<_> = copied.objects.iter().map(ArchivedObject::try_from).collect::<Result<_, _>>()?;
+        let objects: Vec<_> =
+            copied.objects.iter().map(ArchivedObject::try_from).collect::<Result<_, _>>()?;
         for object in &objects {
             if object.end <= rest.start || object.end > rest.end {
                 return Err(Malformed("objects.end"));
@@ -618,7 +622,8 @@ mod tests {
     #[test]
     fn objects_must_ascend_within_the_archive_of_their_topic() {
         let object = |first, end| {
-            ArchivedObject { first: MessageId(first), end: MessageId(end), ..ArchivedObject::default() }.into()
+            ArchivedObject { first: MessageId(first), end: MessageId(end), ..ArchivedObject::default() }
+                .into()
         };
         let page = |objects| internal::CopiedObjects { topic_id: topic(1).0, objects };
         let valid = || CopyIndexResponse {

@@ -15,8 +15,8 @@ use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX};
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
-    self, CopiedAborts, CopiedHold, CopiedLog, CopiedObjects, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic,
-    CopyIndexRequest, CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
+    self, CopiedAborts, CopiedHold, CopiedLog, CopiedObjects, CopiedProducer, CopiedSequences, CopiedTime,
+    CopiedTopic, CopyIndexRequest, CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
 };
 
 use crate::convert;
@@ -157,7 +157,9 @@ pub(crate) async fn serve(
     }
     for (topic, archive) in archives {
         for page in object_pages(topic, &archive, cursors.topic(topic).archived_from) {
-            responses.send(&CopyIndexResponse { objects: vec![page], ..CopyIndexResponse::default() }).await?;
+            responses
+                .send(&CopyIndexResponse { objects: vec![page], ..CopyIndexResponse::default() })
+                .await?;
         }
     }
     // The rows of a dropped bucket may have been deleted during the copy.
@@ -256,7 +258,11 @@ pub(super) fn pages<M: Message>(entries: Vec<M>, bytes_max: usize) -> Vec<Vec<M>
 }
 
 /// Returns the rows of archived objects that a receiver with this `cursor` needs.
-fn object_pages(topic: TopicId, archive: &ArchiveIndex, cursor: MessageId) -> impl Iterator<Item = CopiedObjects> + '_ {
+fn object_pages(
+    topic: TopicId,
+    archive: &ArchiveIndex,
+    cursor: MessageId,
+) -> impl Iterator<Item = CopiedObjects> + '_ {
     let mut rows = archive.objects_to_copy(cursor);
     std::iter::from_fn(move || {
         let objects: Vec<_> = rows.by_ref().take(ROWS_MAX).map(|object| (*object).into()).collect();

@@ -19,14 +19,14 @@ async fn start() -> (Cluster, TopicId, String) {
 }
 
 /// Gives the quota to the running nodes.
-fn set_quota(cluster: &Cluster) {
+pub(crate) fn set_quota(cluster: &Cluster) {
     let quota = PrefixQuota { stored_bytes: Some(1 << 20), ..PrefixQuota::default() };
     let prefix_quotas = [("a.".parse().unwrap(), quota)].into();
     cluster.set_policy(&AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
 }
 
 /// Waits until the stores of nyc report `expected` bytes for the prefix.
-async fn wait_for_bytes(cluster: &Cluster, expected: u64) {
+pub(crate) async fn wait_for_bytes(cluster: &Cluster, expected: u64) {
     let (ctx, _) = cluster.client_context("nyc-message-store-1");
     let is_reported = async || {
         let measured = measure(&ctx.network, &cluster.map, &ctx.identity.datacenter).await?;

@@ -11,14 +11,14 @@ use super::retention::rows;
 use super::*;
 
 /// A transactional producer that is its own coordinator.
-struct Producer {
+pub(crate) struct Producer {
     topic: TopicId,
     state: Advance,
     next: ProducerSeq,
 }
 
 impl Producer {
-    fn new(cluster: &Cluster, topic: TopicId, id: u8) -> Self {
+    pub(crate) fn new(cluster: &Cluster, topic: TopicId, id: u8) -> Self {
         let key = TransactionNumber(u64::from(id) << 50);
         let state = Advance { key, number: key, admits: true, ..Advance::default() };
         let next = ProducerSeq { producer: ProducerId::of_transactional(id.into(), 0), sequence: 1 };
@@ -49,17 +49,17 @@ impl Producer {
         }
     }
 
-    async fn push(&mut self, cluster: &Cluster, values: &[&str]) {
+    pub(crate) async fn push(&mut self, cluster: &Cluster, values: &[&str]) {
         let results = cluster.pusher(NYC).await.push_batch(self.batch(values)).await;
         assert!(matches!(results[..], [(_, _, Kind::Ordered(_))]), "{results:?}");
     }
 
-    fn commit(&mut self, cluster: &Cluster) {
+    pub(crate) fn commit(&mut self, cluster: &Cluster) {
         self.state.committed = self.state.number;
         self.abort(cluster);
     }
 
-    fn abort(&mut self, cluster: &Cluster) {
+    pub(crate) fn abort(&mut self, cluster: &Cluster) {
         self.state.number.0 += 1 << 16;
         cluster
             .groups
