@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 use trunkline_backup::{
-    Error, Gap, IdRange, Keys, Location, PolicyPlan, Progress, PruneOptions, PruneReport, RestoreOptions,
+    Error, Gap, IdRange, Location, PolicyPlan, Progress, PruneOptions, PruneReport, RestoreOptions,
     RestoreReport, RestoredTopic, Stage, VerifyReport,
 };
 use trunkline_json::{report_to_json, with_fields};
@@ -98,7 +98,7 @@ struct KeyFile {
 
 impl KeyFile {
     fn open(&self, location: &str, further_recipients: &[String]) -> Result<Location, Error> {
-        let keys = self.key_file.as_deref().map(|file| Keys::read(file, further_recipients)).transpose()?;
+        let keys = self.key_file.as_deref().map(|file| trunkline_backup::read_keys(file, further_recipients)).transpose()?;
         Ok(Location::open(location)?.with_keys(keys))
     }
 }

@@ -15,23 +15,16 @@ use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
+use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
+use trunkline_objects::{AGE_PREFIX, Keys, Variables, files};
 use url::Url;
 
 use self::retries::{Attempt, Retries};
 use crate::error::Error;
 use crate::format::{ObjectReference, sha256};
-use crate::keys::{AGE_PREFIX, Keys};
 
-/// The client library's timeout of one request. It must allow for a payload of 100 MB on a slow link. [`Retries`] detects a
-/// hanging request earlier.
-const REQUEST_TIMEOUT: &str = "10m";
-/// The timeout for connecting. It includes the name lookup, which takes 5 s longer for each name server that is down.
-const CONNECT_TIMEOUT: &str = "20s";
 /// The number of objects that are deleted together, and again after a temporary error.
 const DELETE_PAGE_OBJECTS: usize = 1_000;
-/// The prefixes of the environment variables that configure an object store.
-const VARIABLE_PREFIXES: [&str; 4] = ["AWS_", "GOOGLE_", "AZURE_", "IDENTITY_ENDPOINT"];
 /// The first object of a location. It lists the recipients of all objects, or none if they are not encrypted.
 const RECIPIENTS_OBJECT: &str = "recipients.json";
 const UNDECRYPTABLE: &str = "the object cannot be decrypted like the rest of the location";
@@ -51,21 +44,16 @@ pub struct Location {
 impl Location {
     /// Opens a directory, or a URL with the scheme `s3`, `gs`, `az` or `file`. Makes no request and creates nothing.
     ///
-    /// Credentials and endpoints come from the environment variables that start with `AWS_`, `GOOGLE_` or `AZURE_`.
+    /// Credentials come from the environment variables that start with `AWS_`, `GOOGLE_` or `AZURE_`. So do the region and the
+    /// endpoint, unless the URL has them as options.
     ///
     /// # Errors
     /// [`Error::InvalidLocation`] if the URL or its configuration is invalid.
     pub fn open(location: &str) -> Result<Self, Error> {
-        let variables = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let store = open_store(location, variables).map_err(|problem| Error::InvalidLocation {
-            location: location.to_owned(),
+        let (store, directory) = open_store(location).map_err(|problem| Error::InvalidLocation {
+            location: trunkline_objects::Location::redact(location),
             problem: problem.to_string(),
         })?;
-        let directory = to_url(location)
-            .ok()
-            .filter(|url| url.scheme() == "file")
-            .and_then(|url| url.to_file_path().ok());
         Ok(Self { directory, ..Self::new(location, store) })
     }
 
@@ -142,8 +130,7 @@ impl Location {
         let file = self.file(name);
         // The store creates files and directories with the default modes.
         if let Some(file) = &file {
-            directory::create_parent(file)
-                .map_err(|error| file_error("create the folder of", file, &error))?;
+            files::create_parent(file).map_err(|error| file_error("create the folder of", file, &error))?;
         }
         let path = Path::from(name);
         let put = || self.store.put_opts(&path, content.clone().into(), mode.clone().into());
@@ -178,7 +165,7 @@ impl Location {
     pub(crate) async fn create(&self, name: &str, stored: Bytes) -> Result<bool, Error> {
         if let Some(file) = self.file(name) {
             return Ok(
-                directory::create_new(&file, &stored).map_err(|error| file_error("create", &file, &error))?
+                files::create_new(&file, &stored).map_err(|error| file_error("create", &file, &error))?
             );
         }
         match self.write(name, stored, PutMode::Create).await {
@@ -312,37 +299,26 @@ fn file_error(action: &str, path: &std::path::Path, error: &io::Error) -> object
     object_store::Error::Generic { store: "LocalFileSystem", source }
 }
 
-fn to_url(location: &str) -> Result<Url, Box<dyn std::error::Error>> {
-    if location.contains("://") {
-        return Ok(Url::parse(location)?);
-    }
-    let path = fs::canonicalize(location).or_else(|_| std::path::absolute(location))?;
-    // Parsing the URL again resolves `..` in the path of a directory that does not exist yet.
-    Ok(Url::parse(Url::from_file_path(path).map_err(|()| "the path is invalid")?.as_str())?)
-}
+/// A store, and its absolute path if it is a directory.
+type Opened = (Arc<dyn ObjectStore>, Option<PathBuf>);
 
-fn open_store(
-    location: &str,
-    variables: impl Iterator<Item = (String, String)>,
-) -> Result<Arc<dyn ObjectStore>, Box<dyn std::error::Error>> {
-    let url = to_url(location)?;
-    match url.scheme() {
-        "file" if url.host().is_some() => Err("a file URL starts with file:///".into()),
-        "file" => {
+fn open_store(location: &str) -> Result<Opened, Box<dyn std::error::Error>> {
+    match trunkline_objects::Location::parse(location)? {
+        trunkline_objects::Location::Directory(path) => {
+            let path = fs::canonicalize(&path).or_else(|_| std::path::absolute(&path))?;
+            // Parsing the URL again resolves `..` in the path of a directory that does not exist yet.
+            let url = Url::parse(Url::from_file_path(path).map_err(|()| "the path is invalid")?.as_str())?;
             // Without fsync, a power failure could keep a manifest and lose its objects.
             let store = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
-            Ok(Arc::new(PrefixStore::new(store, Path::from_url_path(url.path())?)))
+            Ok((Arc::new(PrefixStore::new(store, Path::from_url_path(url.path())?)), url.to_file_path().ok()))
         }
-        "s3" | "gs" | "az" => {
-            // The library also accepts names such as TOKEN and ENDPOINT, which may be meant for other programs.
-            let variables =
-                variables.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
-            let defaults = [("timeout", REQUEST_TIMEOUT), ("connect_timeout", CONNECT_TIMEOUT)]
-                .map(|(name, value)| (name.to_owned(), value.to_owned()));
-            let (store, prefix) = object_store::parse_url_opts(&url, defaults.into_iter().chain(variables))?;
-            Ok(Arc::new(PrefixStore::new(store, prefix)))
+        trunkline_objects::Location::Bucket(bucket) if bucket.credentials_table().is_some() => {
+            Err("the option credentials is only for archiving, and a backup uses the environment variables"
+                .into())
         }
-        scheme => Err(format!("the scheme {scheme} is not supported").into()),
+        trunkline_objects::Location::Bucket(bucket) => {
+            Ok((bucket.client(&Variables::from_environment(), RetryConfig::default())?, None))
+        }
     }
 }
 
@@ -364,19 +340,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_selects_the_store() {
-        let open = |url| {
-            let variables =
-                [("AZURE_STORAGE_ACCOUNT_NAME", "account"), ("TIMEOUT", "meant for another program")];
-            open_store(url, variables.into_iter().map(|(name, value)| (name.into(), value.into())))
-        };
-        for (url, kind) in [("s3://bucket/a", "S3"), ("gs://bucket/a", "Google"), ("az://bucket/a", "Azure")]
+    fn invalid_location_is_not_quoted_with_its_secrets() {
+        for url in ["s3://bucket/a?secret=hunter2", "s3://id:hunter2@bucket/a", "s3://bucket/a?credentials=b"]
         {
-            let store = format!("{:?}", open(url).unwrap());
-            assert!(store.contains(kind), "{url}: {store}");
-        }
-        for url in ["ftp://host/a", "memory:///", "file://relative/path", "s3://", ""] {
-            assert!(open(url).is_err(), "{url}");
+            let error = Location::open(url).unwrap_err().to_string();
+            assert!(
+                error.starts_with("cannot open s3://bucket/a: ") && !error.contains("hunter2"),
+                "{error}"
+            );
         }
     }
 }

@@ -3,10 +3,9 @@
 use age::secrecy::ExposeSecret as _;
 use bytes::Bytes;
 use object_store::path::Path;
+use trunkline_objects::{AGE_PREFIX, Keys};
 
 use super::*;
-use crate::Keys;
-use crate::keys::AGE_PREFIX;
 
 struct KeyPair {
     secret: String,
@@ -171,7 +170,7 @@ fn invalid_keys_are_not_quoted() {
         (format!("{secret}x"), vec![]),
         (secret.clone(), vec![secret.clone()]),
     ] {
-        let error = Keys::parse(file.as_bytes(), &further).unwrap_err();
+        let error = Error::from(Keys::parse(file.as_bytes(), &further).unwrap_err());
         assert!(matches!(&error, Error::InvalidKey(text) if !text.contains(&secret)), "{error}");
     }
 }
