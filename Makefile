@@ -94,8 +94,8 @@ chaos: build ## Run real processes under load and random faults, as root, and ch
 soak: $(if $(BIN),,build-optimized) ## Compress 100 days of storage into an hour (MINUTES=5: a trial; BIN=path)
 	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/e2e/soak/run soak $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
 
-sim: ## Simulate a whole cluster under faults (SEEDS=200; RESIZE=1: while resizing; NINE_VOTERS=1: the same, from the production layout; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
-	@$(SIMULATE) -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(if $(RESIZE),--resize) $(if $(NINE_VOTERS),--nine-voters)
+sim: ## Simulate a whole cluster under faults (SEEDS=200; RESIZE=1: while resizing; NINE_VOTERS=1: the same, from the production layout; ARCHIVE=1: with object stores; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
+	@$(SIMULATE) -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(if $(RESIZE),--resize) $(if $(NINE_VOTERS),--nine-voters) $(if $(ARCHIVE),--archive)
 
 mutants: ## Check that the simulator catches deliberate bugs, and write tests/simulation/mutants.md
 	@$(SIMULATE) -- mutants --table tests/simulation/mutants.md

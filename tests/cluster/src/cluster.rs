@@ -206,6 +206,11 @@ impl Cluster {
         }
     }
 
+    /// Replaces the hooks of the nodes that start from now on.
+    pub fn wrap_hooks(&mut self, wrap: impl FnOnce(Arc<dyn PortHooks>) -> Arc<dyn PortHooks>) {
+        self.hooks = wrap(self.hooks.clone());
+    }
+
     /// Makes all nodes share the CPU of `machine`, from their next start on.
     pub fn run_on(&mut self, machine: Machine) {
         self.machine = Some(machine);

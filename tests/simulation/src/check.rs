@@ -108,6 +108,9 @@ pub(crate) const PARTITIONS_HAVE_ONE_OWNER: Invariant = guarantee("G26", "partit
 pub(crate) const SHARE_GROUPS_LOSE_NOTHING: Invariant = guarantee("G27", "share groups lose nothing");
 /// A recovery keeps the survivor's messages and positions, reuses no message ID or fencing token, and stops the old nodes.
 pub(crate) const ONE_DATACENTER_IS_ENOUGH: Invariant = guarantee("G30", "one datacenter is enough");
+/// Once the faults have ended, every eligible message moves from the disks to objects. Two passes later, each location has
+/// exactly the committed objects.
+pub(crate) const LOCATIONS_ARE_EXACT: Invariant = guarantee("G31", "locations are exact");
 
 const CHECKS: [(Invariant, Check); 23] = [
     (invariants::DURABILITY, i1_durability::check),

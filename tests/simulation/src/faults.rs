@@ -3,12 +3,14 @@
 mod disk_lost;
 mod inject;
 mod links;
+mod locations;
 mod nodes;
 mod operator;
 
 use std::time::Duration;
 
 pub use inject::Injector;
+pub use locations::{LocationFault, LocationInjector};
 pub use operator::{Case, Operation, Operator};
 
 use crate::plan::Topology;

@@ -4,6 +4,7 @@
 //! A workload has two steps. `start` prepares its topics before the first fault. `run` uses the feature until the
 //! cluster has recovered, and returns after its last check. Both use the cluster only through [`Clients`].
 
+mod archive;
 mod backup;
 mod backup_tool;
 mod clients;
@@ -26,6 +27,7 @@ use std::time::Duration;
 use futures::future::{FutureExt as _, LocalBoxFuture, join, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
+pub use self::archive::Archiving;
 pub use self::backup::Backup;
 pub use self::clients::Clients;
 use self::compaction::Compaction;
@@ -65,6 +67,14 @@ pub fn start<'a>(clients: &'a Clients, options: &'a Options) -> LocalBoxFuture<'
         workload(Compaction::start(clients), Compaction::run),
     ]);
     starts.map(|all| FuturesUnordered::from_iter(all).collect::<()>().boxed_local()).boxed_local()
+}
+
+/// Starts the workload of a cluster that has locations.
+pub(crate) fn start_archiving(
+    clients: &Clients,
+    local_retention_max: Duration,
+) -> LocalBoxFuture<'_, Running> {
+    workload(Archiving::start(clients, local_retention_max), Archiving::run)
 }
 
 /// Starts the workloads that share the gateways.

@@ -43,6 +43,7 @@ use crate::simulation::World;
 
 pub use access::initial_policy;
 pub use ephemeral::FIRST_EPHEMERAL_MESSAGE;
+pub(crate) use ephemeral::SHORT_RETENTION_TOPIC;
 
 /// Timeout of one push.
 pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,7 +129,7 @@ impl Load {
             })
             .await;
         }
-        for topic in [ephemeral::SHORT_RETENTION_TOPIC, ephemeral::RECREATED_TOPIC] {
+        for topic in [SHORT_RETENTION_TOPIC, ephemeral::RECREATED_TOPIC] {
             eventually(CREATE_TIMEOUT, "a topic to be created", async || {
                 ephemeral::create(&shared, topic).await
             })

@@ -4,6 +4,7 @@
 //! guarantee, its outcome is unknown and its message may or may not appear. The checkers in `check` use only
 //! this record.
 
+mod archive;
 mod disks;
 mod ephemeral;
 mod histories;
@@ -12,6 +13,7 @@ mod record;
 mod results;
 mod transactions;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,8 +22,9 @@ use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, reason_of};
 use trunkline_api::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 use trunkline_placement::{BucketRole, holders};
-use trunkline_types::{Bucket, ClusterMap, MutexExt as _, ProducerSeq};
+use trunkline_types::{Bucket, ClusterMap, MutexExt as _, ProducerSeq, Role};
 
+pub use archive::{Archive, CommittedObjects, CommittedPartition};
 pub use disks::{Copies, Disks, StoreIndex, deleted_data, leftovers};
 pub use ephemeral::{EphemeralPush, EphemeralRetry, EphemeralTopics};
 pub use histories::{
@@ -51,6 +54,7 @@ const KEYS: u64 = 5;
 pub struct Oracle {
     world: World,
     disks: Disks,
+    archive: Option<Archive>,
     record: Arc<Mutex<RunRecord>>,
     /// The newest cluster map.
     maps: watch::Receiver<Arc<ClusterMap>>,
@@ -86,7 +90,13 @@ impl Oracle {
         buckets: Vec<Bucket>,
     ) -> Self {
         let record = Arc::new(Mutex::new(RunRecord::new(deployment)));
-        Self { world: world.clone(), disks: Disks::default(), record, maps, buckets }
+        Self { world: world.clone(), disks: Disks::default(), archive: None, record, maps, buckets }
+    }
+
+    /// Adds the observer of the archive, if the cluster has locations.
+    #[must_use]
+    pub fn with_archive(self, archive: Option<Archive>) -> Self {
+        Self { archive, ..self }
     }
 
     /// Returns the bucket of a regular topic.
@@ -117,7 +127,9 @@ impl Oracle {
 
     /// Calls `f` with exclusive access to the record.
     pub fn with<T>(&self, f: impl FnOnce(&mut RunRecord) -> T) -> T {
-        f(&mut self.record.locked())
+        let mut record = self.record.locked();
+        record.violations.extend(self.archive.iter().flat_map(Archive::take_violations));
+        f(&mut record)
     }
 
     /// Records the start of a push and returns the new message's number.
@@ -233,6 +245,25 @@ impl Oracle {
     /// Returns the observer of the stores' disks.
     pub fn disks(&self) -> &Disks {
         &self.disks
+    }
+
+    /// Returns the observer of the archive, or `None` if the cluster has no locations.
+    pub fn archive(&self) -> Option<&Archive> {
+        self.archive.as_ref()
+    }
+
+    /// Scans the disks, and returns the messages that a current store has. It leaves out restored stores, which may have to
+    /// keep a bucket that they no longer follow (I10).
+    pub async fn messages_on_disk(&self) -> BTreeSet<MessageNumber> {
+        let copies = self.disks.read().await;
+        let map = self.maps.borrow().clone();
+        let stores: Vec<_> = self.with(|record| {
+            let stores = map.nodes_of(Role::MessageStore).filter(|store| !record.was_restored(&store.name));
+            stores.filter_map(|store| record.deployment.store_index(store)).collect()
+        });
+        let stored =
+            copies.into_iter().filter(|(_, copies)| copies.0.iter().any(|copy| stores.contains(copy)));
+        stored.map(|(message, _)| message).collect()
     }
 }
 

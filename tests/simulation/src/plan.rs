@@ -30,6 +30,10 @@ const MOVES_LEADER_ONE_IN: u64 = 6;
 /// In those seeds, one publisher makes enough pushes in each window for the window to count.
 const LEADER_WINDOW: Duration = Duration::from_secs(2);
 const FREQUENT_PUSH_INTERVAL: Duration = Duration::from_millis(70);
+/// The share of ordinary seeds whose cluster archives.
+const ARCHIVE_ONE_IN: u64 = 4;
+/// Short enough that stores rewrite a partly trimmed object within a run.
+pub(crate) const OBJECT_ERASURE_DEADLINE: Duration = Duration::from_secs(20);
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 
 /// Payloads larger than this are sent in chunks of `CHUNK_BYTES`.
@@ -71,14 +75,36 @@ pub struct Plan {
     pub moves_leader: bool,
     /// How the operator changes the cluster, or `None` if it keeps its shape.
     pub resizing: Option<Resizing>,
+    /// How the cluster archives, or `None` if it has no locations.
+    pub archiving: Option<Archiving>,
+}
+
+/// The settings of a run in which every datacenter has a location, and those have faults.
+#[derive(Clone, Copy, Debug)]
+pub struct Archiving {
+    /// The longest local retention of a topic.
+    pub local_retention_max: Duration,
+    /// The size at which an object ends.
+    pub object_bytes: ByteSize,
+}
+
+impl Archiving {
+    fn new(random: &Random) -> Self {
+        Self {
+            local_retention_max: Duration::from_millis(2_000 + random.below(8_000)),
+            object_bytes: ByteSize::kib(1 << random.below(6)),
+        }
+    }
 }
 
 /// The kinds of runs that a seed can select.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Profile {
-    /// The seed decides whether the cluster is resized.
+    /// The seed decides whether the cluster is resized, and whether it archives.
     #[default]
     Mixed,
+    /// Like `Mixed`, and every cluster archives.
+    Archive,
     /// The cluster keeps its shape, and has only the basic load.
     Basic,
     /// The cluster is resized under random faults.
@@ -225,10 +251,10 @@ impl Plan {
     pub fn new(random: &Random, profile: Profile) -> Self {
         let (topology, resize) = (Topology::new(&random.fork("topology")), random.fork("resize"));
         let plan = match profile {
-            Profile::Mixed if resize.fork("share").one_in(RESIZE_ONE_IN) => {
+            Profile::Mixed | Profile::Archive if resize.fork("share").one_in(RESIZE_ONE_IN) => {
                 Self::resizing(random, &resize, topology)
             }
-            Profile::Mixed | Profile::Basic => Self::fixed(random, topology, 2),
+            Profile::Mixed | Profile::Archive | Profile::Basic => Self::fixed(random, topology, 2),
             Profile::Resize => Self::resizing(random, &resize, topology),
             Profile::NineVoters => {
                 let mut plan = Self::resizing(random, &resize, Topology { voters: 3, ..topology });
@@ -250,11 +276,19 @@ impl Plan {
                 }
             }
         };
-        let uses_features = matches!(profile, Profile::Mixed | Profile::Resize | Profile::NineVoters);
+        let uses_features = !matches!(profile, Profile::Basic | Profile::Case(_));
         let can_move = uses_features && plan.topology.datacenters.len() == 3;
         let moves_leader = can_move && random.fork("leader").one_in(MOVES_LEADER_ONE_IN);
         let plan = if moves_leader { plan.with_uneven_load() } else { plan };
-        Self { uses_features, skewed_clocks: uses_features && random.fork("skew").one_in(2), ..plan }
+        let archives =
+            profile == Profile::Archive || (uses_features && random.fork("archives").one_in(ARCHIVE_ONE_IN));
+        let archiving = archives.then(|| Archiving::new(&random.fork("archiving")));
+        Self {
+            uses_features,
+            skewed_clocks: uses_features && random.fork("skew").one_in(2),
+            archiving,
+            ..plan
+        }
     }
 
     /// Adds a frequent publisher to the first topic, in the datacenter of that topic's leader.
@@ -351,6 +385,7 @@ impl Plan {
             skewed_clocks: false,
             moves_leader: false,
             resizing: None,
+            archiving: None,
         }
     }
 
@@ -361,12 +396,12 @@ impl Plan {
 
     /// Returns a map that has the round-trip times between all [`Self::datacenters`].
     pub fn full_map(&self) -> ClusterMap {
-        Topology { datacenters: self.datacenters().to_vec(), ..self.topology.clone() }.map()
+        Topology { datacenters: self.datacenters().to_vec(), ..self.topology.clone() }.map(false)
     }
 
     /// Returns the cluster map for the plan's topology.
     pub fn map(&self) -> ClusterMap {
-        self.topology.map()
+        self.topology.map(self.archiving.is_some())
     }
 
     /// Returns the service options for the run.
@@ -385,6 +420,10 @@ impl Plan {
             options.consensus.trailing_entries = 20;
             options.message_id.event_history_max = Some(20);
             options.erasure_interval = Some(Duration::from_secs(15));
+        }
+        if let Some(archiving) = self.archiving {
+            options = options.with_small_objects();
+            options.message_store.archive.object_bytes = archiving.object_bytes;
         }
         options
     }
@@ -429,7 +468,7 @@ impl Topology {
         self.datacenters.len() * usize::from(self.voters) > 2
     }
 
-    fn map(&self) -> ClusterMap {
+    fn map(&self, has_locations: bool) -> ClusterMap {
         let builder = match self.datacenters.len() {
             3 => MapBuilder::three_datacenters(),
             2 => MapBuilder::with_datacenters(&self.datacenters).round_trip(
@@ -440,6 +479,7 @@ impl Topology {
             _ => MapBuilder::with_datacenters(&self.datacenters),
         };
         let builder = if self.slow_wan { builder.round_trips(150) } else { builder };
+        let builder = if has_locations { builder.archive() } else { builder };
         let map = builder
             .nodes(Role::MessageStore, self.stores)
             .nodes(Role::MessageId, self.voters)
@@ -581,6 +621,9 @@ impl fmt::Display for Plan {
                 LastingFailure::Bridge => "two datacenters stay connected only through the third",
             },
         )?;
+        if let Some(archiving) = self.archiving {
+            write!(f, "; archives objects of {} bytes", archiving.object_bytes.as_u64())?;
+        }
         match &self.resizing {
             Some(Resizing { case: Some(case), .. }) => write!(f, "; case {case:?}"),
             Some(Resizing { stores_max, .. }) => write!(f, "; resized, up to {stores_max} stores"),

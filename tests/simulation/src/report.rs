@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use crate::faults::{FaultKind, Operation};
+use crate::faults::{FaultKind, LocationFault, Operation};
 use crate::oracle::Feature;
 use crate::rare::RareState;
 use crate::run::{ACKED_MIN, RunResults};
@@ -24,6 +24,7 @@ pub struct Report {
     unknown: usize,
     failed: usize,
     faults: BTreeMap<FaultKind, u64>,
+    location_faults: BTreeMap<LocationFault, u64>,
     changes: BTreeMap<Operation, u64>,
     /// Number of seeds that reached each rare state.
     rare: BTreeMap<RareState, u64>,
@@ -45,6 +46,7 @@ pub fn line(seed: u64, outcomes: &RunResults, hash: u64) -> String {
         outcomes.settled_in.as_secs_f64(),
     );
     let faults = outcomes.faults.iter().map(|(kind, times)| format!("{times} {kind}"));
+    let faults = faults.chain(outcomes.location_faults.iter().map(|(kind, times)| format!("{times} {kind}")));
     let _ = write!(line, "; {}", faults.collect::<Vec<_>>().join(", "));
     if !outcomes.changes.is_empty() {
         let changes = outcomes.changes.iter().map(|(kind, times)| format!("{times} × {}", kind.name()));
@@ -68,6 +70,9 @@ impl Report {
         self.settled_in = self.settled_in.max(outcomes.settled_in);
         for (kind, times) in &outcomes.faults {
             *self.faults.entry(*kind).or_default() += times;
+        }
+        for (kind, times) in &outcomes.location_faults {
+            *self.location_faults.entry(*kind).or_default() += times;
         }
         for (kind, times) in &outcomes.changes {
             *self.changes.entry(*kind).or_default() += times;
@@ -102,6 +107,9 @@ impl Report {
         for kind in FaultKind::ALL {
             let _ = writeln!(text, "  {:<46} {:>6} times", kind.name(), times(&self.faults, kind));
         }
+        for kind in LocationFault::ALL {
+            let _ = writeln!(text, "  {:<46} {:>6} times", kind.name(), times(&self.location_faults, kind));
+        }
         for kind in Operation::ALL {
             let _ = writeln!(text, "  {:<46} {:>6} times", kind.name(), times(&self.changes, kind));
         }
@@ -132,6 +140,12 @@ impl Report {
         }
         for kind in FaultKind::injected().filter(|kind| times(&self.faults, *kind) < FAULT_TIMES_MIN) {
             rare.push(format!("{kind}: only {} times", times(&self.faults, kind)));
+        }
+        for kind in LocationFault::ALL
+            .into_iter()
+            .filter(|kind| times(&self.location_faults, *kind) < FAULT_TIMES_MIN)
+        {
+            rare.push(format!("{kind}: only {} times", times(&self.location_faults, kind)));
         }
         for kind in Operation::ALL.into_iter().filter(|kind| times(&self.changes, *kind) == 0) {
             rare.push(format!("{}: never", kind.name()));
@@ -175,7 +189,10 @@ mod tests {
             &RunResults { faults: FaultKind::ALL.map(|kind| (kind, 20)).into(), ..enough.clone() },
             1,
         );
-        assert_eq!(report.coverage_gaps().len(), RareState::ALL.len() + Operation::ALL.len());
+        assert_eq!(
+            report.coverage_gaps().len(),
+            RareState::ALL.len() + Operation::ALL.len() + LocationFault::ALL.len()
+        );
         report.add(201, &RunResults { acked: 3, ..enough }, 2);
         assert_eq!(report.coverage_gaps()[0], "seed 201 was too short or acknowledged too little");
     }

@@ -1,6 +1,7 @@
 //! Runs one seed: a cluster under load goes through a phase with faults, a phase without new faults, a full
 //! recovery, and the checks.
 
+mod archive;
 mod liveness;
 mod placement;
 
@@ -16,13 +17,13 @@ use trunkline_testkit::{Random, fixture};
 use trunkline_types::{ClusterMap, MutexExt as _, Role, TopicName};
 
 use crate::cluster::Cluster;
-use crate::faults::{FaultKind, Injector, Operation, Operator};
+use crate::faults::{FaultKind, Injector, LocationFault, LocationInjector, Operation, Operator};
 use crate::load::{FIRST_EPHEMERAL_MESSAGE, Load, initial_policy};
 use crate::log_capture::LogEvent;
 use crate::oracle::{
-    Copies, Deployment, Fault, Feature, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord,
+    Archive, Copies, Deployment, Fault, Feature, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord,
 };
-use crate::plan::{LastingFailure, Plan, Profile, index};
+use crate::plan::{Archiving, LastingFailure, OBJECT_ERASURE_DEADLINE, Plan, Profile, index};
 use crate::rare::{RareState, RareStates};
 use crate::services::PortHooks;
 use crate::simulation::World;
@@ -66,6 +67,8 @@ pub struct RunResults {
     pub failed: usize,
     /// Number of injected faults by kind.
     pub faults: BTreeMap<FaultKind, u64>,
+    /// The same for the faults of locations.
+    pub location_faults: BTreeMap<LocationFault, u64>,
     /// Number of completed changes of the placement by kind.
     pub changes: BTreeMap<Operation, u64>,
     /// How often each rare state was reached.
@@ -107,6 +110,7 @@ pub(crate) struct Run {
     pub(crate) rare: RareStates,
     load: Load,
     injector: Injector,
+    location_injector: Option<LocationInjector>,
     operator: Operator,
     errors: Arc<Mutex<Vec<String>>>,
 }
@@ -121,8 +125,13 @@ impl Run {
             let seed = |number| fixture::node(Role::MessageId, &map.datacenters[0].name, number).address;
             cluster.set_seeds((1..=SEEDS).map(seed).collect());
         }
+        cluster.objects().set_erasure_deadline(OBJECT_ERASURE_DEADLINE);
+        let archive = plan.archiving.map(|_| Archive::observe(&mut cluster));
         cluster.start_all().await;
-        let oracle = observe(world, plan, &cluster);
+        let oracle = observe(world, plan, &cluster).with_archive(archive);
+        let spared = plan.resizing.as_ref().map(|_| map.datacenters[0].name.clone());
+        let location_injector =
+            oracle.archive().map(|archive| LocationInjector::new(world, archive, cluster.admin(), spared));
         oracle.with(|record| {
             record.ephemeral.retention = plan.short_retention;
         });
@@ -161,6 +170,7 @@ impl Run {
             rare,
             load,
             injector,
+            location_injector,
             operator,
             errors,
         }
@@ -193,10 +203,14 @@ impl Run {
         let options = self.plan.options();
         let workloads =
             OptionFuture::from(self.plan.uses_features.then(|| features::start(&clients, &options))).await;
+        let start_archiving =
+            |archiving: Archiving| features::start_archiving(&clients, archiving.local_retention_max);
+        let archiving = OptionFuture::from(self.plan.archiving.map(start_archiving)).await;
         let basic = async {
             let faults_ended = self.until_recovery(|| clients.recover()).await;
             self.settle("after recovery").await;
             tokio::join!(biased; self.load.read_by_time(QUIESCE_TIME), self.load.finish_access());
+            self.wait_until_archived().await;
             self.load.read_everything(Duration::from_secs(60)).await;
             self.inspect_final_placement().await;
             let copies = self.wait_for_purge().await;
@@ -204,7 +218,9 @@ impl Run {
             self.load.stop();
             faults_ended
         };
-        let (faults_ended, _) = tokio::join!(biased; basic, OptionFuture::from(workloads));
+        let (faults_ended, ..) =
+            tokio::join!(biased; basic, OptionFuture::from(workloads), OptionFuture::from(archiving));
+        self.inspect_locations().await;
         self.cluster().assert_alive();
         faults_ended
     }
@@ -233,8 +249,8 @@ impl Run {
     async fn wait_for_purge(&self) -> BTreeMap<MessageNumber, Copies> {
         let until = Instant::now() + self.plan.short_retention + PURGE_TIMEOUT;
         loop {
-            let copies = self.oracle.disks().read().await;
-            let left: Vec<String> = self.oracle.with(|record| {
+            let copies = self.read_copies().await;
+            let mut left: Vec<String> = self.oracle.with(|record| {
                 let describe = |(message, copies): (&MessageNumber, &Copies)| {
                     let push = record.ephemeral.push(*message).filter(|push| push.is_short_retention)?;
                     Some(format!(
@@ -245,6 +261,7 @@ impl Run {
                 };
                 copies.range(MessageNumber(FIRST_EPHEMERAL_MESSAGE)..).filter_map(describe).collect()
             });
+            left.extend(self.unexpired_archive());
             if left.is_empty() || Instant::now() >= until {
                 self.oracle.with(|record| {
                     record.ephemeral.leftover = left;
@@ -270,7 +287,13 @@ impl Run {
             }
         };
         let all = async {
-            tokio::join!(first.run(until), second, self.operator.run(until), tokio::time::sleep_until(until));
+            let locations =
+                OptionFuture::from(self.location_injector.as_ref().map(|injector| injector.run(until)));
+            let locations_and_end = async {
+                locations.await;
+                tokio::time::sleep_until(until).await;
+            };
+            tokio::join!(first.run(until), second, self.operator.run(until), locations_and_end);
             self.operator.remove_unused_nodes().await;
         };
         // A change or a replacement may wait forever for lost data. Continue the run, so that the checks can report
@@ -401,6 +424,7 @@ impl Run {
                 unknown: count(|outcome| matches!(outcome, PushOutcome::Unknown(_) | PushOutcome::InFlight)),
                 failed: count(|outcome| matches!(outcome, PushOutcome::Rejected(_))),
                 faults: faults(record),
+                location_faults: self.location_injector.iter().flat_map(LocationInjector::counts).collect(),
                 changes: self.operator.completed(),
                 rare: self.rare.counts(),
                 features: record.features.clone(),

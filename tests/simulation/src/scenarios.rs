@@ -4,6 +4,7 @@
 //! not reach a state that the script needs. To add one, give it a variant, a row in [`Scenario::run`] and a test.
 
 mod acknowledgements;
+mod archive;
 mod assigned_groups;
 mod bit_rot;
 mod buffering_clients;
@@ -56,6 +57,8 @@ pub enum Scenario {
     StrandedWrites(stranded_writes::Stranded),
     /// Needs a fault at an exact point of a transaction.
     Transactions(transactions::Script),
+    /// Needs uploads that stay uncommitted, and a store that misses a new topic.
+    Archive,
     /// Needs messages that are never read.
     BitRot,
     /// Needs a dispatcher that stays.
@@ -77,6 +80,8 @@ pub enum Scenario {
         /// The number of datacenters before the loss: 2 or 3.
         datacenters: usize,
     },
+    /// The same for three datacenters that archive, and lose their locations too.
+    RecoveryWithArchive,
     /// Needs a large backlog.
     ReplacedDispatcher,
     /// Needs a full list of revocations.
@@ -106,6 +111,7 @@ impl Scenario {
             Self::Faults(profile) => {
                 run::explore(world, profile, hooks).map(|run| run.failures).boxed_local()
             }
+            Self::Archive => archive::run(setup).boxed_local(),
             Self::EarlyCommits(script) => early_commits::run(setup, script).boxed_local(),
             Self::Overload(script) => overload::run(setup, script).boxed_local(),
             Self::StrandedWrites(place) => stranded_writes::run(setup, place).boxed_local(),
@@ -127,7 +133,10 @@ impl Scenario {
             Self::LostPayload => checks(check::DELETIONS_REACH_THE_STORAGE, lost_payload::run(setup)),
             Self::PausedGateway => checks(COMMITTED_OFFSETS, paused_gateway::run(setup)),
             Self::Recovery { datacenters } => {
-                checks(check::ONE_DATACENTER_IS_ENOUGH, recovery::run(setup, datacenters))
+                checks(check::ONE_DATACENTER_IS_ENOUGH, recovery::run(setup, datacenters, false))
+            }
+            Self::RecoveryWithArchive => {
+                checks(check::ONE_DATACENTER_IS_ENOUGH, recovery::run(setup, 3, true))
             }
             Self::ReplacedDispatcher => {
                 checks(check::DUPLICATES_ARE_BOUNDED, replaced_dispatcher::run(setup))

@@ -5,6 +5,9 @@
 //! - In the topic with short retention, no message expires early or before every datacenter has it, and
 //!   expired messages are eventually removed from all disks.
 //! - A recreated topic contains no messages of its predecessor.
+//!
+//! An archived message counts as being in the datacenters whose location has its object. [`crate::oracle::Archive`] checks
+//! the commits and the deletions of objects.
 
 use trunkline_api::v1::ReceiptState;
 

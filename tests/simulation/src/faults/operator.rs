@@ -8,14 +8,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
 use trunkline_api::admin_v1::change_cluster_request::Operation as Request;
 use trunkline_api::admin_v1::{ChangeOutcome, RemoveDatacenter};
 use trunkline_testkit::network::Side;
+use trunkline_testkit::objects::url_of;
 use trunkline_types::{ClusterMap, DatacenterName, MutexExt as _, Node, Phase};
 
 pub use self::cases::Case;
 use self::edits::Edit;
 pub use self::edits::Operation;
+use super::locations::destroy_location;
 use super::{FaultKind, Injector};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -126,10 +129,29 @@ impl Operator {
             injector.cluster().add_node(node.clone());
             injector.disk_changed(&node.name);
         }
+        if edit.operation == Operation::AddDatacenter && injector.oracle.archive().is_some() {
+            self.set_location(&edit.added[0].datacenter).await;
+        }
         let change = self.request(&edit.to_string(), || self.request_of(edit), rate_limit).await;
         // The voter that has responded may itself have an old map.
         self.wait_until(|map| map.version >= change).await;
         change
+    }
+
+    /// Gives a location to a datacenter that is about to be added. It may still have objects from an earlier membership.
+    async fn set_location(&self, datacenter: &DatacenterName) {
+        let url = url_of(&datacenter.0);
+        self.injector.cluster().objects().location(&url).heal();
+        while let Err(status) = self.injector.admin.set_locations(&[(&datacenter.0, &url)]).await {
+            self.reject(&format!("set the location of {datacenter}"), &status);
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn reject(&self, description: &str, status: &Status) {
+        let rejected = format!("the request to {description} fails with \"{}\"", status.message());
+        self.injector.world.log(&rejected);
+        self.state.locked().rejected = Some(rejected);
     }
 
     async fn request(&self, description: &str, request: impl Fn() -> Request, rate_limit: u64) -> u64 {
@@ -140,12 +162,7 @@ impl Operator {
                     self.state.locked().rejected = None;
                     return response.change_id;
                 }
-                Err(status) => {
-                    let rejected =
-                        format!("the request to {description} fails with \"{}\"", status.message());
-                    self.injector.world.log(&rejected);
-                    self.state.locked().rejected = Some(rejected);
-                }
+                Err(status) => self.reject(description, &status),
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -204,7 +221,7 @@ impl Operator {
         self.lose_datacenter(datacenters[1 + crate::plan::index(&self.injector.random, 2)]).await;
     }
 
-    /// Isolates a datacenter, so that it has messages that no other has. Then destroys it, and removes it from the map.
+    /// Isolates a datacenter, so that it has messages that no other has. Then destroys it with its location, and removes it from the map.
     async fn lose_datacenter(&self, name: &str) {
         let (injector, datacenter) = (&self.injector, DatacenterName::from(name));
         let nodes = self.names(|node| node.datacenter == datacenter);
@@ -217,7 +234,9 @@ impl Operator {
             nodes.iter().filter_map(|node| injector.store_index(node)).collect()
         };
         nodes.iter().for_each(|name| injector.remove_node(name));
+        injector.oracle.archive().inspect(|archive| destroy_location(archive, &datacenter));
         injector.world.network.heal(&Side::datacenter(name), &Side::Others);
+        injector.cluster().objects().reconnect();
         while self.map().any_datacenter(&datacenter).is_some_and(|datacenter| !datacenter.lost) {
             if let Err(status) = injector.admin.declare_lost(&datacenter).await {
                 injector.world.log(format_args!("{name} is not declared lost yet: {status}"));

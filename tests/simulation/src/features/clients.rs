@@ -1,6 +1,5 @@
 //! The state that all workloads share: clients, the phase of the run, the faults that limit a guarantee, and the results.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use trunkline_types::{Bucket, ClusterMap, Partition, Role, TopicId, TopicName};
 use crate::calls::{CALL_TIMEOUT, read};
 use crate::cluster::{Cluster, Gateways};
 use crate::faults::FaultKind;
-use crate::oracle::{Deployment, Fault, Feature, MessageNumber, Oracle, Violation};
+use crate::oracle::{Deployment, Fault, Feature, Oracle, Violation};
 use crate::plan::index;
 use crate::simulation::World;
 
@@ -81,11 +80,21 @@ impl Clients {
     /// # Panics
     /// Panics if the workload finds a violation.
     pub async fn run_during(&self, workload: impl Future<Output = ()>, faults: impl Future<Output = ()>) {
+        let violations = self.violations_during(workload, faults).await;
+        assert!(violations.is_empty(), "{violations:#?}");
+    }
+
+    /// Like [`Self::run_during`], but returns the violations.
+    pub(crate) async fn violations_during(
+        &self,
+        workload: impl Future<Output = ()>,
+        faults: impl Future<Output = ()>,
+    ) -> Vec<Violation> {
         tokio::join!(biased; Box::pin(workload), Box::pin(async {
             faults.await;
             self.recover();
         }));
-        self.oracle.with(|record| assert!(record.violations.is_empty(), "{:#?}", record.violations));
+        self.oracle.with(|record| record.violations.clone())
     }
 
     /// Runs the Kafka gateways until `work` ends. Calls must not overlap.
@@ -134,20 +143,6 @@ impl Clients {
     pub(super) fn partition_bucket(&self, topic: &str, partition: Partition) -> Bucket {
         let first = TopicId::new(1, self.bucket(topic));
         self.maps.borrow().partition_layout().partition_id(first, partition).bucket()
-    }
-
-    /// Scans the disks, and returns the messages that a current store has. It leaves out restored stores, which may have to
-    /// keep a bucket that they no longer follow (I10).
-    pub(super) async fn messages_on_disk(&self) -> BTreeSet<MessageNumber> {
-        let copies = self.oracle.disks().read().await;
-        let map = self.maps.borrow().clone();
-        let stores: Vec<_> = self.oracle.with(|record| {
-            let stores = map.nodes_of(Role::MessageStore).filter(|store| !record.was_restored(&store.name));
-            stores.filter_map(|store| record.deployment.store_index(store)).collect()
-        });
-        let stored =
-            copies.into_iter().filter(|(_, copies)| copies.0.iter().any(|copy| stores.contains(copy)));
-        stored.map(|(message, _)| message).collect()
     }
 
     /// Returns the true time in Unix milliseconds.

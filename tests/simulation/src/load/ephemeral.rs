@@ -22,7 +22,7 @@ use crate::oracle::{
 };
 use crate::plan::{between, index};
 
-pub(super) const SHORT_RETENTION_TOPIC: &str = "brief";
+pub(crate) const SHORT_RETENTION_TOPIC: &str = "brief";
 pub(super) const RECREATED_TOPIC: &str = "reborn";
 /// The first message number used for these topics. The oracle's regular message numbers are lower.
 pub const FIRST_EPHEMERAL_MESSAGE: u64 = 5_000_000_000;

@@ -383,7 +383,7 @@ pub struct RunRecord {
     pub final_reads_from: Duration,
     /// The final read of each (datacenter, topic), as (ID, message) from ID 1 on.
     pub final_reads: BTreeMap<(usize, usize), Vec<(u64, MessageNumber)>>,
-    /// The stores that have each message at the end of the run.
+    /// The stores that have each message at the end of the run. A store has an archived one if its location has the object.
     pub final_copies: BTreeMap<MessageNumber, Copies>,
     /// The observations of the short-retention topic and the recreated topic.
     pub ephemeral: EphemeralTopics,

@@ -50,7 +50,7 @@ impl Run {
     /// Records the messages that the replicas lack although the leavers may now delete them. `map` is the last one of
     /// the change.
     async fn inspect_end_of_change(&self, map: &ClusterMap, started_at: Duration, switched_at: Duration) {
-        let (copies, now) = (self.oracle.disks().read().await, self.oracle.now());
+        let (copies, now) = (self.read_copies().await, self.oracle.now());
         self.oracle.with(|record| {
             // A disk may have been destroyed after its store reported that it was complete.
             if record
@@ -62,6 +62,7 @@ impl Run {
             }
             let mut missing =
                 self.missing_copies(record, map, &copies, switched_at, |bucket| is_moving(map, bucket));
+            let ids = record.ids();
             let is_short = |&message: &MessageNumber| {
                 let Some(push) = record.push(message).filter(|push| push.producer_seq.is_none()) else {
                     return false;
@@ -70,6 +71,7 @@ impl Run {
                 let count = stores.iter().filter(|store| has_copy(record, &copies, store, message)).count();
                 record.must_survive(message)
                     && count < record.deployment.redundancy(push.sent, now).stores_min()
+                    && (ids.contains_key(&message) || !self.has_unseen_archived_ids(record, push.topic))
             };
             let messages: Vec<_> = record.messages().map(|(message, _)| message).filter(is_short).collect();
             if !messages.is_empty() {
@@ -116,7 +118,7 @@ impl Run {
     pub(super) async fn inspect_final_placement(&self) {
         let until = Instant::now() + TIDY_TIMEOUT;
         loop {
-            let copies = self.oracle.disks().read().await;
+            let copies = self.read_copies().await;
             let map = self.cluster().map();
             let missing = self
                 .oracle

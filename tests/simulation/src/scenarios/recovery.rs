@@ -1,20 +1,24 @@
 //! Checks G30 with a script: all datacenters but one are destroyed, and the survivor is recovered and grows again. Before that,
 //! the majority assigns IDs whose messages the survivor lacks, and IDs and a fencing token of which it never learns.
+//!
+//! If the cluster archives, the other datacenters' locations are destroyed too, and the messages are read from objects.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_api::admin_v1::change_cluster_request::Operation;
-use trunkline_api::v1::{AckLevel, SubscriptionOptions};
+use trunkline_api::v1::{AckLevel, SubscriptionOptions, TopicOptions};
 use trunkline_testkit::network::Side;
+use trunkline_testkit::objects::{Outage, url_of};
 use trunkline_testkit::{Client, MapBuilder, eventually};
-use trunkline_types::{ClusterMap, DatacenterName, Role};
+use trunkline_types::{ClusterMap, DatacenterName, Node, Role};
 
 use super::setup::Setup;
-use crate::calls::{CALL_TIMEOUT, Subscription, dispatcher_of, id_of, text};
+use crate::calls::{CALL_TIMEOUT, Subscription, dispatcher_of, id_of, text, update_topic};
 use crate::cluster::{Cluster, desired_cluster};
 use crate::plan::index;
+use crate::services::Options;
 use crate::simulation::World;
 
 const TOPIC: &str = "orders";
@@ -25,6 +29,7 @@ const MESSAGES: usize = 6;
 const ACKNOWLEDGED: u32 = 3;
 const TIMEOUT: Duration = Duration::from_secs(90);
 const SETTLE: Duration = Duration::from_secs(3);
+const LOCAL_RETENTION: Duration = Duration::from_secs(1);
 
 /// The payload of each ID.
 type Messages = BTreeMap<u64, String>;
@@ -41,17 +46,22 @@ struct History {
 }
 
 /// Starts with two or three `datacenters`.
-pub(super) async fn run(setup: Setup, datacenters: usize) -> Vec<String> {
+pub(super) async fn run(setup: Setup, datacenters: usize, archives: bool) -> Vec<String> {
     let random = &setup.world.random;
     let mut names = ["nyc", "mci", "sea"];
     names.rotate_left(index(random, 3));
     let voters = if random.one_in(3) { 3 } else { 1 };
-    let (mut cluster, _) = setup.start(&map_of(&names[..datacenters], voters)).await;
+    let map = map_of(&names[..datacenters], voters);
+    let map = if archives { map.archive() } else { map }.build();
+    let (mut cluster, _) = setup.start_with(&map, Options::default().with_small_objects()).await;
     let (clients, survivor) = (cluster.clients_everywhere(), DatacenterName::from(names[0]));
     let (client, admin) = (&clients[0], cluster.admin());
 
     let mut history = History::default();
     use_normally(client, &mut history).await;
+    if archives {
+        archive(&setup.world, &cluster, client, &mut history).await;
+    }
     if admin.recover(&survivor).await.is_ok() {
         return vec!["a cluster with a quorum was recovered".to_owned()];
     }
@@ -66,6 +76,10 @@ pub(super) async fn run(setup: Setup, datacenters: usize) -> Vec<String> {
         }
     }
     let lost = cluster.crash_where(|node| node.datacenter != survivor);
+    for location in names[1..].iter().map(|name| cluster.objects().of(name)) {
+        location.empty();
+        location.set_outage(Some(Outage::Unavailable));
+    }
     cluster.heal();
 
     if random.one_in(2) {
@@ -83,15 +97,17 @@ pub(super) async fn run(setup: Setup, datacenters: usize) -> Vec<String> {
         return vec![format!("ID {id} was given to a second message")];
     }
     let last = *new.keys().last().expect("messages were pushed");
+    if archives {
+        wait_until_archived(&cluster, last).await;
+    }
     let stored = read(client, last).await;
     let mut findings = compare(&stored, &history);
     restart(&mut cluster, &format!("{survivor}-pop-1"));
     findings.extend(consume(client, &stored, &history).await);
     findings.extend(old_nodes_return(&mut cluster, &lost).await);
 
-    let grown = map_of(&[names[0], "fra", "lon"], voters);
-    cluster.start_new_nodes(&grown);
-    admin.complete(Operation::AddDatacenters(desired_cluster(&grown, grown.placement()))).await;
+    let grown = map_of(&[names[0], "fra", "lon"], voters).build();
+    grow(&mut cluster, &grown).await;
     let added = cluster.client(&"fra".into(), &"fra".into());
     push(&added, "later", AckLevel::Everywhere).await;
     if read(&added, last).await != stored {
@@ -101,9 +117,9 @@ pub(super) async fn run(setup: Setup, datacenters: usize) -> Vec<String> {
     findings
 }
 
-fn map_of(names: &[&str], voters: u16) -> ClusterMap {
+fn map_of(names: &[&str], voters: u16) -> MapBuilder {
     let map = MapBuilder::with_datacenters(names).round_trips(40).groups(1, 1).voters(voters);
-    map.nodes(Role::MessageId, voters).nodes(Role::SubscriptionPosition, voters).build()
+    map.nodes(Role::MessageId, voters).nodes(Role::SubscriptionPosition, voters)
 }
 
 fn restart(cluster: &mut Cluster, name: &str) {
@@ -123,6 +139,45 @@ async fn use_normally(client: &Client, history: &mut History) {
     BILLING.ack(client, &first).await.expect("there are no faults");
     history.fencing_token = dispatcher_of(&first[0]);
     sleep(SETTLE).await;
+}
+
+/// Archives the messages so far, and pushes more, whose upload may be under way at the loss.
+async fn archive(world: &World, cluster: &Cluster, client: &Client, history: &mut History) {
+    let options = TopicOptions { local_retention_age: LOCAL_RETENTION.try_into().ok(), ..Default::default() };
+    update_topic(client, TOPIC, options).await.expect("there are no faults");
+    wait_until_archived(cluster, MESSAGES as u64).await;
+    let recent = push(client, "recent", AckLevel::Everywhere).await;
+    history.kept.extend(recent.values().cloned());
+    history.seen.extend(recent);
+    sleep(Duration::from_millis(world.random.below(3_000))).await;
+}
+
+/// Waits until the ID `last` is archived, and each location has as many objects as its datacenter's stores know of.
+async fn wait_until_archived(cluster: &Cluster, last: u64) {
+    let map = cluster.map();
+    let is_complete = |store: &Node| {
+        let names = cluster.objects().of(&store.datacenter.0).names(map.cluster);
+        let report = cluster.status(&store.name).and_then(|status| status.archive).unwrap_or_default();
+        names.iter().any(|name| name.last.0 >= last) && names.len() as u64 == report.objects
+    };
+    let are_complete = async || map.nodes_of(Role::MessageStore).all(is_complete).then_some(());
+    eventually(TIMEOUT, "the messages to be archived", are_complete).await;
+}
+
+/// Adds the datacenters of `grown`. If the cluster archives, they get locations, and the first datacenter's then fails.
+async fn grow(cluster: &mut Cluster, grown: &ClusterMap) {
+    let (admin, archives) = (cluster.admin(), !cluster.map().archive.is_empty());
+    cluster.start_new_nodes(grown);
+    for name in
+        grown.datacenters[1..].iter().map(|datacenter| datacenter.name.0.as_str()).filter(|_| archives)
+    {
+        eventually(TIMEOUT, "a new location", async || {
+            admin.set_locations(&[(name, &url_of(name))]).await.ok()
+        })
+        .await;
+    }
+    admin.complete(Operation::AddDatacenters(desired_cluster(grown, grown.placement()))).await;
+    cluster.objects().of(&grown.datacenters[0].name.0).set_outage(Some(Outage::Unavailable));
 }
 
 /// Lets the majority work without the stores of the first datacenter, and then without all of it.

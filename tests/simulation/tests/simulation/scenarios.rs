@@ -92,6 +92,16 @@ fn one_of_three_datacenters_is_recovered_without_reusing_an_id() {
 }
 
 #[test]
+fn one_datacenter_is_recovered_with_its_archived_messages() {
+    check(4, Scenario::RecoveryWithArchive);
+}
+
+#[test]
+fn archived_messages_survive_the_faults_of_locations_and_leave_no_garbage() {
+    check(4, Scenario::Archive);
+}
+
+#[test]
 fn one_of_two_datacenters_is_recovered() {
     check(2, Scenario::Recovery { datacenters: 2 });
 }

@@ -9,7 +9,7 @@ use trunkline_simulation::mutants::Mutant;
 use trunkline_simulation::plan::Profile;
 
 pub(crate) const USAGE: &str = "\
-sim [--resize | --nine-voters | --case NAME] [--seeds N] [--first N] [--threads N]
+sim [--resize | --nine-voters | --archive | --case NAME] [--seeds N] [--first N] [--threads N]
 sim mutants [--only WORDS] [--table FILE] [--seeds N] [--threads N]
 With --seed N, either replays one seed and prints its history.";
 
@@ -34,6 +34,7 @@ impl Options {
         while let Some(name) = arguments.next() {
             match name.as_str() {
                 "mutants" => options.runs_mutants = true,
+                "--archive" => options.profile = Profile::Archive,
                 "--resize" => options.profile = Profile::Resize,
                 "--nine-voters" => options.profile = Profile::NineVoters,
                 _ => options.set(&name, &arguments.next()?)?,

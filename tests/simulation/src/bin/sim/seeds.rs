@@ -1,5 +1,6 @@
 //! `make sim SEEDS=200` runs many seeds on all cores. `make sim SEED=7` replays one seed and prints its history. With
-//! `RESIZE=1`, every seed resizes its cluster, instead of one in six.
+//! `RESIZE=1`, every seed resizes its cluster, instead of one in six. With `ARCHIVE=1`, every cluster archives, instead of one
+//! in four.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -52,6 +53,7 @@ pub(crate) fn run(options: &Options) -> bool {
         let variable = match options.profile {
             Profile::Resize => " RESIZE=1",
             Profile::NineVoters => " NINE_VOTERS=1",
+            Profile::Archive => " ARCHIVE=1",
             _ => "",
         };
         print(&format!("replay: make sim{variable} SEED={first}"));

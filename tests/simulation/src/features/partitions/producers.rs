@@ -241,7 +241,7 @@ impl Producers {
 
     /// Returns the received IDs whose messages a store still has.
     pub(super) async fn ids_on_disk(&self) -> Vec<PartitionedId> {
-        let stored = self.clients.messages_on_disk().await;
+        let stored = self.clients.oracle.messages_on_disk().await;
         let received = self.received.borrow();
         received.iter().filter(|(_, index)| stored.contains(&number_of(**index))).map(|(id, _)| *id).collect()
     }
