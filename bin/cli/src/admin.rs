@@ -32,6 +32,7 @@ const CHANGES: &[&str] = &[
     admin_service::SET_CHANGE_RATE.path(),
     admin_service::FINALIZE_UPGRADE.path(),
     admin_service::RECOVER_CLUSTER.path(),
+    admin_service::SET_ARCHIVE_LOCATIONS.path(),
     access_service::GRANT.path(),
     access_service::REVOKE.path(),
     access_service::SET_PRINCIPAL_QUOTA.path(),

@@ -17,6 +17,7 @@ mod admin;
 mod admin_session;
 pub mod admin_token;
 mod apply;
+mod archive;
 mod args;
 mod backup;
 pub mod bench;
@@ -177,6 +178,9 @@ pub enum Command {
     /// Replace a node whose disk is lost
     #[command(subcommand, after_help = cluster::REPLACE_EXAMPLES)]
     Nodes(cluster::NodesCommand),
+    /// Set the object stores to which old messages move
+    #[command(subcommand, after_help = archive::EXAMPLES)]
+    Archive(archive::Command),
     /// Show the cluster's feature version, and finalize an upgrade
     #[command(subcommand, after_help = upgrade::EXAMPLES)]
     Upgrade(upgrade::Command),
@@ -237,6 +241,7 @@ pub fn run(command: Command, matches: &ArgMatches, mut context: Context) -> Loca
             Command::Scrub(args) => scrub::run(args, &mut context).await,
             Command::Stores(command) => cluster::run_stores(command, &mut context).await,
             Command::Nodes(command) => cluster::run_nodes(command, &mut context).await,
+            Command::Archive(command) => archive::run(command, &mut context).await,
             Command::Upgrade(command) => upgrade::run(command, &mut context).await,
             Command::Cut(args) => admin::cut(args, &mut context).await,
             Command::Heal(args) => admin::heal(args, &mut context).await,

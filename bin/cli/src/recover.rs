@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trunkline_api::admin_v1::{RecoverClusterRequest, RecoverClusterResponse, admin_service};
+use trunkline_api::admin_v1::{LocationState, RecoverClusterRequest, RecoverClusterResponse, admin_service};
 use trunkline_json::to_json;
 
 use crate::admin::{ADMIN_SETTING, call_each};
@@ -86,8 +86,57 @@ fn consequences(survivors: &str, plan: &RecoverClusterResponse) -> String {
             "The surviving stores know the IDs of up to {messages} that they lack. Readers skip those."
         ));
     }
+    lines.extend(archive_consequences(plan));
     lines.push(format!("Each partition skips {} IDs, so that no ID is used twice.", plan.skipped_ids));
     lines.push("Open transactions are aborted, and transactional producers must restart. The latest committed ones may be incomplete.".to_owned());
     lines.push("An unfinished upgrade is finalized.".to_owned());
     lines.join("\n")
+}
+
+fn archive_consequences(plan: &RecoverClusterResponse) -> Vec<String> {
+    let mut lines = Vec::new();
+    let used = || plan.archive_locations.iter().filter(|location| location.state() != LocationState::Unused);
+    if let Some(complete) = used().find(|location| location.state() == LocationState::Complete) {
+        lines.push(format!(
+            "Archived messages are read from {}, which has received all of them.",
+            complete.url
+        ));
+    } else {
+        for location in used() {
+            let source =
+                if location.previous_url.is_empty() { "another location" } else { &location.previous_url };
+            lines.push(format!(
+                "{} may lack archived messages. They are lost, unless they can still be copied from {source}.",
+                location.url
+            ));
+        }
+    }
+    for url in &plan.dropped_archive_urls {
+        lines.push(format!("{url} is no longer used. If it still exists, delete its objects yourself."));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::admin_v1::LocationSummary;
+
+    use super::*;
+
+    #[test]
+    fn preview_promises_archived_messages_only_for_a_complete_location() {
+        let preview = |state: LocationState| {
+            let (url, previous_url) = ("s3://nyc".to_owned(), "s3://mci".to_owned());
+            let location = LocationSummary { url, previous_url, state: state.into(), ..Default::default() };
+            consequences(
+                "nyc",
+                &RecoverClusterResponse { archive_locations: vec![location], ..Default::default() },
+            )
+        };
+        assert!(preview(LocationState::Complete).contains("from s3://nyc, which has received all of them"));
+        assert!(
+            preview(LocationState::Filling).contains("lost, unless they can still be copied from s3://mci")
+        );
+        assert!(!consequences("nyc", &RecoverClusterResponse::default()).contains("rchived"));
+    }
 }

@@ -1,4 +1,4 @@
-//! `trunkline status`: shows problems, nodes, Raft groups and replication between datacenters.
+//! `trunkline status`: shows problems, nodes, Raft groups, replication between datacenters and the archive.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -17,6 +17,7 @@ use trunkline_json::{to_json, with_fields};
 use trunkline_types::{ByteSize, ClusterMap, Role};
 
 use crate::admin;
+use crate::archive;
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -128,6 +129,7 @@ fn lines(response: &StatusResponse, problems: &[RankedProblem]) -> Vec<Value> {
         let connected = pair.streams > 0 && pair.streams_up == pair.streams;
         lines.push(("replication", with_fields(to_json(pair), json!({"connected": connected}))));
     }
+    lines.extend(response.archive.iter().map(|archive| ("archive", to_json(archive))));
     lines.into_iter().map(|(kind, line)| with_fields(line, json!({"kind": kind}))).collect()
 }
 
@@ -180,7 +182,8 @@ fn write_text(response: &StatusResponse, problems: &[RankedProblem], out: &mut d
     }
     let health = if is_healthy(response) { "healthy" } else { "not healthy" };
     writeln!(out, "cluster {cluster} is {health}, as seen from {datacenter} (map version {map_version})")?;
-    [nodes, stores, groups, replication].iter().try_for_each(|table| output::append_table(out, table))
+    [nodes, stores, groups, replication].iter().try_for_each(|table| output::append_table(out, table))?;
+    response.archive.iter().try_for_each(|summary| archive::write_summary(summary, out))
 }
 
 /// Adds a node to the table of nodes, and a store also to the table of stores.

@@ -26,6 +26,7 @@
 pub mod access;
 pub mod ack_token;
 pub mod admin_v1;
+mod archive;
 pub mod batch;
 pub mod cause;
 pub mod check;

@@ -4,6 +4,7 @@
 //! This crate is pure: it has no I/O and no clock. `summary` aggregates the reports of the nodes, and `problems`
 //! has the rules that find problems in them. `subscriptions` derives problems from a listing of subscriptions.
 
+mod archive;
 mod backup;
 mod compaction;
 mod message_counts;
@@ -35,7 +36,7 @@ pub use crate::upgrade::upgrade_obstacles;
 /// that `trunkline status` and the console show.
 ///
 /// It reads the fields `nodes`, `waiting_nodes`, `datacenter`, `cut_off` and `change`, and sets `problems`, `groups`,
-/// `replication`, `upgrade`, and each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has
+/// `replication`, `upgrade`, `archive`, and each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has
 /// the bucket sizes of the [`stores_to_poll`] that have responded.
 pub fn assess(response: &mut StatusResponse, map: &ClusterMap, polls: &[PollStoreResponse]) {
     for node in &mut response.nodes {
@@ -45,6 +46,7 @@ pub fn assess(response: &mut StatusResponse, map: &ClusterMap, polls: &[PollStor
     response.groups = summary::groups(&response.nodes, map);
     response.replication = summary::replication(&response.nodes);
     response.upgrade = (map.version > 0).then(|| upgrade::status(&response.nodes, map.features));
+    response.archive = archive::summary(&response.nodes, map);
     response.problems = problems::find(response, map, polls);
 }
 

@@ -71,6 +71,8 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
     problems.extend(cluster.nodes());
     problems.extend(cluster.running().filter_map(damage));
     problems.extend(cluster.running().filter_map(stranded));
+    let is_down = |name: &str| !cluster.is_reachable(name) && !cluster.slow.contains(name);
+    problems.extend(crate::archive::problems(response, map, is_down));
     problems.extend([cluster.erasure(), cluster.erasure_in_outage()].into_iter().flatten());
     problems.extend(
         [cluster.producer_tables(), cluster.producer_quotas(), cluster.transactions(), cluster.restores()]
@@ -827,12 +829,12 @@ pub(crate) fn problem(
     }
 }
 
-fn located(datacenter: &str, problem: Problem) -> Problem {
+pub(crate) fn located(datacenter: &str, problem: Problem) -> Problem {
     Problem { datacenter: datacenter.to_owned(), ..problem }
 }
 
 /// Formats names as "a", "a and b", "a, b and c" or "a, b, c and 2 more".
-fn list(names: &[impl AsRef<str>]) -> String {
+pub(crate) fn list(names: &[impl AsRef<str>]) -> String {
     let mut parts: Vec<String> = names.iter().take(NAMES_MAX).map(|name| name.as_ref().to_owned()).collect();
     if names.len() > NAMES_MAX {
         parts.push(format!("{} more", names.len() - NAMES_MAX));

@@ -1,5 +1,7 @@
 //! Each test injects a fault into the reports of a healthy cluster, and checks all the problems that result.
 
+mod archive;
+
 use trunkline_api::admin_v1::{
     ChangeWait, FeatureVersions, GetChangeResponse, GroupStatus, NodeReport, NodeStatus, OpenTransaction,
     ReplicationStatus, StoreStatus,

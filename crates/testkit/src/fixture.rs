@@ -126,7 +126,7 @@ impl MapBuilder {
     #[must_use]
     pub fn archive(mut self) -> Self {
         for datacenter in &self.map.datacenters {
-            let location = ArchiveLocation { url: url_of(&datacenter.name.0), since: 1, previous_url: None };
+            let location = ArchiveLocation::new(url_of(&datacenter.name.0));
             self.map.archive.insert(datacenter.name.clone(), location);
         }
         self

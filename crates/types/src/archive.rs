@@ -42,7 +42,9 @@ impl ArchiveState {
 }
 
 /// The first 16 bytes of the SHA-256 hash of an object's footer, which authenticates the rest of the object.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 #[serde(transparent)]
 #[cbor(transparent)]
 pub struct ObjectDigest(#[cbor(n(0), with = "minicbor::bytes")] pub [u8; 16]);
@@ -78,6 +80,9 @@ pub struct ArchivedObject {
     /// The highest timestamp in the headers of the batches, in milliseconds since the Unix epoch.
     #[n(8)]
     pub timestamp_max_ms: Option<u64>,
+    /// The number of aborted IDs. With it, the lag of a backlog needs the footer of only its first object.
+    #[n(9)]
+    pub aborted: u64,
 }
 
 impl ArchivedObject {
@@ -164,11 +169,26 @@ pub struct ArchiveLocation {
     /// A URL with the scheme `s3`, `gs`, `az` or `file`, or a directory. A relative directory is inside each store's data
     /// directory. It has no secrets.
     pub url: String,
-    /// The map version that has set `url`.
+    /// The map version from which every upload goes to `url`. At most 1 for a location of the cluster's first map.
     pub since: u64,
     /// The earlier URL, until `url` has all objects. It is only read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_url: Option<String>,
+    /// Whether `url` may lack objects that were committed before `since`. The datacenter's stores then copy them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub filling: bool,
+}
+
+impl ArchiveLocation {
+    /// Returns a location for a cluster's first map.
+    pub fn new(url: impl Into<String>) -> Self {
+        Self { url: url.into(), since: 1, previous_url: None, filling: false }
+    }
+
+    /// Returns the URL, followed by the previous one if there is any.
+    pub fn urls(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(self.url.as_str()).chain(self.previous_url.as_deref())
+    }
 }
 
 #[cfg(test)]
@@ -178,13 +198,19 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(0xab);
 
     fn name() -> ObjectName {
-        ObjectName { topic: TopicId::new(9, Bucket(5)), serial: 3, last: MessageId(700), digest: ObjectDigest([1; 16]) }
+        ObjectName {
+            topic: TopicId::new(9, Bucket(5)),
+            serial: 3,
+            last: MessageId(700),
+            digest: ObjectDigest([1; 16]),
+        }
     }
 
     #[test]
     fn path_has_a_fixed_form() {
         let path = name().path(CLUSTER);
-        let expected = "0005/0000000000090005/000000000000003-000000000000700-01010101010101010101010101010101";
+        let expected =
+            "0005/0000000000090005/000000000000003-000000000000700-01010101010101010101010101010101";
         assert_eq!(path, format!("{CLUSTER}/{expected}"));
         assert!(path.starts_with(&ObjectName::bucket_folder(CLUSTER, Bucket(5))));
         assert_eq!(ObjectName::from_path(CLUSTER, &path), Some(name()));

@@ -3,8 +3,10 @@
 //!
 //! - [`placement`]: the datacenters, the nodes and the stores of each bucket.
 //! - [`change`]: the versions through which the map moves from one placement to another.
+//! - [`locations`]: the places where the datacenters keep archived messages.
 
 pub mod change;
+pub mod locations;
 pub mod placement;
 
 use std::collections::BTreeMap;
@@ -22,6 +24,7 @@ use crate::ids::{Bucket, ClusterId, GroupId, NodeId};
 use crate::limits::{BUCKETS_MAX, PEER_NUMBER_MAX};
 
 pub use change::{Change, ChangeError, NodeStatus, Phase, Replaced};
+pub use locations::{InvalidLocations, check_location_url};
 pub use placement::{BucketTable, Placement, PlacementRef};
 
 /// A datacenter's name, for example `nyc`.
@@ -273,6 +276,9 @@ pub enum InvalidMap {
     /// A numeric setting is out of range. The fields are its key, its value and the rule that it violates.
     #[error("{0}: {1} is not {2}")]
     OutOfRange(&'static str, u64, &'static str),
+    /// The archive locations are invalid.
+    #[error("archive: {0}")]
+    Locations(#[from] InvalidLocations),
     /// The access policy is invalid.
     #[error("policy: {0}")]
     Policy(#[from] InvalidPolicy),
@@ -336,7 +342,8 @@ impl ClusterMap {
         check_number("features.active", active.0.into(), active_valid, "from 1 to the required version")?;
         self.policy.validate()?;
         self.placement().validate(self.buckets)?;
-        self.validate_change()
+        self.validate_change()?;
+        self.validate_locations()
     }
 
     /// Returns the placement that counts for durability and routing.

@@ -37,6 +37,7 @@ const ROWS: &[Row] = &[
     ("scrub", "POST", "admin/scrub", admin_service::SCRUB.path(), Action::Post),
     ("finalizeUpgrade", "POST", "admin/upgrade/finalize", admin_service::FINALIZE_UPGRADE.path(), Action::Post),
     ("recoverCluster", "POST", "admin/recover", admin_service::RECOVER_CLUSTER.path(), Action::Post),
+    ("setArchiveLocations", "POST", "admin/archive", admin_service::SET_ARCHIVE_LOCATIONS.path(), Action::Post),
     ("grant", "POST", "admin/grants", access_service::GRANT.path(), Action::Post),
     ("revoke", "POST", "admin/grants/revoke", access_service::REVOKE.path(), Action::Post),
     ("listGrants", "GET", "admin/grants", access_service::LIST_GRANTS.path(), Action::Query),

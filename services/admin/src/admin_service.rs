@@ -9,9 +9,9 @@ use trunkline_api::admin_v1::{
     ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, CutRequest, CutResponse, DeclareDatacenterRequest,
     DeclareDatacenterResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, GetChangeRequest,
     GetChangeResponse, GetSlosRequest, GetSlosResponse, HealRequest, HealResponse, RecoverClusterRequest,
-    RecoverClusterResponse, ScrubRequest, ScrubResponse, ScrubStart, SetChangeRateRequest,
-    SetChangeRateResponse, StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse,
-    StopNodeRequest, StopNodeResponse, admin_service,
+    RecoverClusterResponse, ScrubRequest, ScrubResponse, ScrubStart, SetArchiveLocationsRequest,
+    SetArchiveLocationsResponse, SetChangeRateRequest, SetChangeRateResponse, StartNodeRequest,
+    StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse, admin_service,
 };
 use trunkline_api::{Code, Status, status};
 use trunkline_cluster::respond_by;
@@ -23,10 +23,12 @@ use trunkline_types::{DatacenterName, FeatureVersion, Role};
 use trunkline_wire::internal::order_service::{CONFIRM_COMMIT_TIME, DECLARE_DATACENTER};
 use trunkline_wire::internal::store_service::START_SCRUB;
 use trunkline_wire::internal::{
-    MapCancelChangeRequest, MapFinalizeUpgradeRequest, MapSetChangeRateRequest,
-    OrderConfirmCommitTimeRequest, OrderDeclareDatacenterRequest, StartScrubRequest, map_service,
+    MapCancelChangeRequest, MapFinalizeUpgradeRequest, MapSetArchiveLocationsRequest,
+    MapSetChangeRateRequest, OrderConfirmCommitTimeRequest, OrderDeclareDatacenterRequest, StartScrubRequest,
+    map_service,
 };
 
+use crate::archive;
 use crate::audit::all_fields;
 use crate::change::{self, cluster_id, forward};
 use crate::fan_out::{self, query_nodes};
@@ -48,6 +50,7 @@ pub(crate) const CHANGES: &[&str] = &[
     admin_service::SCRUB.path(),
     admin_service::FINALIZE_UPGRADE.path(),
     admin_service::RECOVER_CLUSTER.path(),
+    admin_service::SET_ARCHIVE_LOCATIONS.path(),
     admin_service::DECLARE_DATACENTER.path(),
     admin_service::CONFIRM_COMMIT_TIME.path(),
 ];
@@ -73,6 +76,8 @@ impl AdminService for AdminState {
     const RECOVER_CLUSTER: Declaration<RecoverClusterRequest> = administrative(Audit::Target(|request| {
         format!("{} dry_run={}", target("datacenters", &request.datacenters.join(",")), request.dry_run)
     }));
+    const SET_ARCHIVE_LOCATIONS: Declaration<SetArchiveLocationsRequest> =
+        administrative(Audit::Target(archive::audit_target));
 
     async fn status(&self, context: CallContext, _: StatusRequest) -> Result<StatusResponse, Status> {
         Ok(fan_out::status(self, context.deadline).await)
@@ -183,6 +188,15 @@ impl AdminService for AdminState {
         request: RecoverClusterRequest,
     ) -> Result<RecoverClusterResponse, Status> {
         Box::pin(recovery::recover(self, request, respond_by(context.deadline))).await
+    }
+
+    async fn set_archive_locations(
+        &self,
+        context: CallContext,
+        request: SetArchiveLocationsRequest,
+    ) -> Result<SetArchiveLocationsResponse, Status> {
+        let request = MapSetArchiveLocationsRequest { cluster: cluster_id(self)?, request: Some(request) };
+        forward(self, map_service::SET_ARCHIVE_LOCATIONS, &request, context.deadline).await
     }
 
     /// Starts a scrubbing pass on the requested stores.

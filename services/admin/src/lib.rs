@@ -2,7 +2,7 @@
 //!
 //! It has no state of its own. It queries the nodes, and forwards changes to the voters of group 0.
 //!
-//! - `admin_service`: the status, resizing, upgrades and scrubbing. `fan_out` queries the nodes, and `change` identifies
+//! - `admin_service`: the status, resizing, upgrades, archive locations and scrubbing. `fan_out` queries the nodes, and `change` identifies
 //!   new ones.
 //! - `recovery`: continues a cluster in its surviving datacenters.
 //! - `access_service`: grants, quotas and revocations. `stopped` finds the webhooks that a revocation stops.
@@ -11,6 +11,7 @@
 
 mod access_service;
 mod admin_service;
+mod archive;
 mod audit;
 mod change;
 mod fan_out;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
-use trunkline_api::admin_v1::{RecoverClusterRequest, RecoverClusterResponse};
+use trunkline_api::admin_v1::{LocationSummary, RecoverClusterRequest, RecoverClusterResponse};
 use trunkline_api::method::Unary;
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Message, Status};
@@ -69,6 +69,8 @@ pub(crate) async fn recover(
         messages_missing: survey.stores.iter().map(|store| store.records_missing).sum(),
         skipped_ids: SKIPPED_IDS,
         resumed,
+        archive_locations: LocationSummary::all_of(&map),
+        dropped_archive_urls: current.dropped_locations(&map).into_iter().map(str::to_owned).collect(),
     };
     if request.dry_run {
         return Ok(response);
@@ -245,7 +247,8 @@ impl<'a> Recovery<'a> {
                 let lost = self.map.replaced.iter().filter(|retired| retired.recovery().is_some());
                 let stores = lost.filter(|retired| retired.role == Role::MessageStore);
                 let lost_stores = stores.map(|retired| retired.node).collect();
-                trunkline_ordering::group::Entry::Recover { number, lost_stores }.encode()
+                let has_archive = !self.map.archive.is_empty();
+                trunkline_ordering::group::Entry::Recover { number, lost_stores, has_archive }.encode()
             }
             GroupKind::Position => trunkline_position::Entry::Recover(number).encode(),
         }

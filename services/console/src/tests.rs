@@ -237,6 +237,19 @@ async fn overview_shows_the_running_change() {
 }
 
 #[tokio::test]
+async fn overview_shows_the_archive() {
+    use trunkline_api::admin_v1::{ArchiveSummary, LocationSummary};
+    let (url, error) = ("s3://sea".to_owned(), "403 Forbidden".to_owned());
+    let locations = vec![LocationSummary { url, error, ..LocationSummary::default() }];
+    let archive = Some(ArchiveSummary { locations, backlog_bytes: 5, ..ArchiveSummary::default() });
+    let status = StatusResponse { archive, ..StatusResponse::default() };
+    let page = send(&Fake::responding(&status), get("/"), "").await.into_body();
+    for part in ["Backlog", "s3://sea", "failing", "403 Forbidden"] {
+        assert!(page.contains(part), "{part} in {page}");
+    }
+}
+
+#[tokio::test]
 async fn slo_colors_agree_with_their_numbers() {
     let indicator = SloIndicator {
         target_ms: 1_000,

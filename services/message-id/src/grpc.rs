@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::admin_v1::{
     CancelChangeResponse, ChangeClusterResponse, FinalizeUpgradeResponse, GetChangeResponse,
-    SetChangeRateResponse,
+    SetArchiveLocationsResponse, SetChangeRateResponse,
 };
 use trunkline_ordering::group::GroupState;
 use trunkline_ports::services::{MapService, OrderService};
@@ -21,7 +21,7 @@ use trunkline_wire::internal::{
     ConfirmMapResponse, ForwardReportsRequest, ForwardReportsResponse, GetFenceRequest, GetFenceResponse,
     GetPolicyRequest, GetPolicyResponse, GetReleasesRequest, GetReleasesResponse,
     ListOpenTransactionsRequest, ListOpenTransactionsResponse, MapCancelChangeRequest,
-    MapChangeClusterRequest, MapFinalizeUpgradeRequest, MapGetChangeRequest, MapSetChangeRateRequest,
+    MapChangeClusterRequest, MapFinalizeUpgradeRequest, MapGetChangeRequest, MapSetArchiveLocationsRequest, MapSetChangeRateRequest,
     OrderBeginRestoreRequest, OrderConfirmCommitTimeRequest, OrderConfirmCommitTimeResponse,
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
     OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
@@ -33,7 +33,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::error::{MapError, PeerError};
-use crate::map::{MapGroup, Poller, changes, check_cluster, policy, upgrade};
+use crate::map::{MapGroup, Poller, changes, check_cluster, locations, policy, upgrade};
 use crate::reports::{forward, session};
 use crate::topics::compaction::CompactionServer;
 use crate::topics::{Topics, releases, transactions};
@@ -46,6 +46,7 @@ pub(crate) struct Server {
     pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) topics: Topics,
     pub(crate) compactions: CompactionServer,
+    pub(crate) leaders: LeaderQueries,
     /// `None` if this node is not a voter of group 0.
     pub(crate) map_group: Option<MapGroup>,
     pub(crate) poller: Poller,
@@ -230,6 +231,11 @@ impl OrderService for Server {
         Ok(self.compactions.compact(response_deadline(&context), request).await?)
     }
 
+    async fn archive(&self, context: CallContext, request: ArchiveRequest) -> Result<ArchiveResponse, Status> {
+        self.voter.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(archive::archive(&self.voter, &self.leaders, response_deadline(&context), request).await?)
+    }
+
     async fn confirm_commit_time(
         &self,
         _: CallContext,
@@ -293,6 +299,14 @@ impl MapService for Server {
         request: MapFinalizeUpgradeRequest,
     ) -> Result<FinalizeUpgradeResponse, Status> {
         Ok(upgrade::finalize(self.map_group()?, &self.poller, request, response_deadline(&context)).await?)
+    }
+
+    async fn set_archive_locations(
+        &self,
+        context: CallContext,
+        request: MapSetArchiveLocationsRequest,
+    ) -> Result<SetArchiveLocationsResponse, Status> {
+        Ok(locations::set(self.map_group()?, &self.poller, request, response_deadline(&context)).await?)
     }
 
     async fn confirm_map(

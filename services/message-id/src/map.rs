@@ -6,11 +6,14 @@
 //! - [`reconciler`] runs on the leader of group 0, and commits the next phase when the current one is complete.
 //! - `poll` queries the nodes for both, and `progress` evaluates the conditions of each phase.
 //!
-//! [`upgrade`] raises the cluster's feature version.
+//! [`upgrade`] raises the cluster's feature version. [`locations`] sets the archive locations, which `location_check` has the
+//! stores check first.
 
 pub(crate) mod changes;
 mod decision;
 mod group;
+mod location_check;
+pub(crate) mod locations;
 pub(crate) mod policy;
 mod poll;
 mod progress;

@@ -27,6 +27,8 @@ use crate::groups::member::{Member, Members};
 use crate::groups::topology::layout;
 use crate::grpc::Server;
 use crate::leader::LeaderDriver;
+use crate::leader::queries::LeaderQueries;
+use crate::map::locations::LocationReconciler;
 use crate::map::reconciler::{ChangeMetrics, Reconciler};
 use crate::map::{MapGroup, MapMachine, Poller, upgrade};
 use crate::metrics::Metrics;
@@ -81,7 +83,7 @@ pub fn start(
         let mut router = ReportRouter::new(metrics.reports_dropped.clone());
         let queues = members.iter().map(|member| router.add_group(member.number())).collect();
         let voter = Voter { ctx, members, clocks, router: Arc::new(router), shutdown };
-        let compactions = spawn_ordering_tasks(&voter, queues, &options, &metrics);
+        let leaders = spawn_ordering_tasks(&voter, queues, &options, &metrics);
         let Voter { ctx, members, clocks, router, shutdown } = voter.clone();
         let poller = Poller::new(ctx.clone(), members.clone());
         let change_metrics = ChangeMetrics::register(registry, &committed_map);
@@ -91,13 +93,16 @@ pub fn start(
                 .spawn("feature version", upgrade::stop_when_too_old(ctx.clone(), committed_map.clone()));
             let reconciler = Reconciler::new(group.clone(), poller.clone(), change_metrics);
             ctx.process.spawn("reconciler", reconciler.run(shutdown.clone()));
+            let locations = LocationReconciler::new(group.clone(), poller.clone());
+            ctx.process.spawn("locations", locations.run(ctx.process.clone(), shutdown.clone()));
         }
 
         let server = Arc::new(Server {
             pauses: ctx.process.pauses(),
             topics: Topics::new(voter.clone(), options.topics_per_group_max),
             voter,
-            compactions,
+            compactions: CompactionServer::new(voter.clone(), leaders.clone()),
+            leaders,
             map_group: map_group.clone(),
             poller,
             stalled_groups: metrics.commit_clock_stalled.clone(),
@@ -144,16 +149,16 @@ fn publish_commit_time(feed: &Feed, member: &Member, clocks: &Arc<Clocks>) {
 }
 
 /// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. `queues` has the
-/// reports of each group. Returns the server for compaction steps.
+/// reports of each group. Returns the queues for queries to the leaders.
 fn spawn_ordering_tasks(
     voter: &Voter,
     queues: Vec<mpsc::Receiver<RoutedReport>>,
     options: &Options,
     metrics: &Metrics,
-) -> CompactionServer {
+) -> LeaderQueries {
     let Voter { ctx, members, clocks, router, shutdown } = voter;
     ctx.process.spawn("links", link::maintain_all(voter.clone()));
-    let mut drivers = BTreeMap::new();
+    let mut leaders = LeaderQueries::default();
     for (member, reports) in members.iter().zip(queues) {
         let leadership = member.raft().leadership();
         ctx.process.spawn(
@@ -168,10 +173,10 @@ fn spawn_ordering_tasks(
             metrics.clone(),
             shutdown.clone(),
         );
-        drivers.insert(member.number(), driver.compaction_queue());
+        leaders.add(member, driver.query_queue());
         ctx.process.spawn("leader", driver.run(reports));
     }
-    CompactionServer::new(voter.clone(), drivers)
+    leaders
 }
 
 /// Adds the gauges that are computed whenever `registry` is read.

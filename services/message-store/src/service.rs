@@ -9,7 +9,7 @@ use trunkline_rpc::{CallContext, Receiver, Responder, Router};
 use trunkline_types::{Bucket, Role, Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
+    AppendRequest, AppendResponse, CheckLocationRequest, CheckLocationResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
     DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse, FindKeyRequest,
     FindKeyResponse, FindTimestampRequest, FindTimestampResponse, ListLogEndsRequest, ListLogEndsResponse,
     MeasureStorageRequest, MeasureStorageResponse, PollStoreRequest, PollStoreResponse, ReadPayloadRequest,
@@ -25,6 +25,7 @@ use crate::disk::rows;
 use crate::error::StoreError;
 use crate::hidden_logs::compaction::Supervisor;
 use crate::mailbox::input::{AppendInput, ChangeInput, MeasureInput, ReadInput};
+use crate::objects::marker;
 use crate::read::duplicates::Comparisons;
 use crate::read::{self, cold, times, timestamps};
 use crate::recovery::catchup;
@@ -203,7 +204,7 @@ impl StoreService for Server {
     }
 }
 
-/// The RPC that the reconciler calls.
+/// The RPCs that the voters of group 0 call.
 impl StoreChangeService for Server {
     type Error = StoreError;
 
@@ -221,6 +222,18 @@ impl StoreChangeService for Server {
             polls.push(rpc.handle.request(move |reply| ChangeInput::Poll { with_buckets, reply }));
         }
         Ok(try_join_all(polls).await?.into_iter().reduce(combine_polls).unwrap_or_default())
+    }
+
+    async fn check_location(
+        &self,
+        _: CallContext,
+        request: CheckLocationRequest,
+    ) -> Result<CheckLocationResponse, StoreError> {
+        let RpcContext { ctx, locations, .. } = self.workers.any();
+        if request.cluster != ctx.map().cluster.0 {
+            return Err(StoreError::Invalid("cluster", "is not the cluster of this store"));
+        }
+        Ok(marker::run_step(locations, ctx.identity.node, &request).await)
     }
 }
 

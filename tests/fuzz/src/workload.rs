@@ -381,6 +381,20 @@ fn change_operations(map: &ClusterMap) -> [Operation; 7] {
     ]
 }
 
+/// Returns samples of the calls that set the archive locations.
+fn location_calls(map: &ClusterMap, admin: &Node, voter: &Node, store: &Node) -> [Call; 3] {
+    let (cluster, url) = (map.cluster.0, "s3://nyc".to_owned());
+    let set = admin_v1::SetArchiveLocationsRequest { default_url: url.clone(), ..Default::default() };
+    let forwarded = internal::MapSetArchiveLocationsRequest { cluster, request: Some(set.clone()) };
+    let (datacenter, step) = ("nyc".to_owned(), internal::LocationStep::ReadMarker.into());
+    let check = internal::CheckLocationRequest { cluster, datacenter, url, step, ..Default::default() };
+    [
+        call(admin, admin_service::SET_ARCHIVE_LOCATIONS, &set),
+        call(voter, map_service::SET_ARCHIVE_LOCATIONS, &forwarded),
+        call(store, store_change_service::CHECK_LOCATION, &check),
+    ]
+}
+
 /// Returns samples of the calls that start, watch and end a change of the placement.
 pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
     let ([admin, _], cluster) = (operator_nodes(), map.cluster.0);
@@ -446,6 +460,7 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
             &internal::PollStoreRequest { cluster, with_buckets: true },
         ),
     ];
+    calls.extend(location_calls(map, &admin, &voter, &store));
     for operation in change_operations(map) {
         let request = admin_v1::ChangeClusterRequest { operation: Some(operation), ..Default::default() };
         calls.push(call(&admin, admin_service::CHANGE_CLUSTER, &request));

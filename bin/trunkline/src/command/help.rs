@@ -39,6 +39,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "upgrade",
             "commit-time",
             "scrub",
+            "archive",
         ],
     ),
     ("Monitoring", &["status", "health", "slo", "probe", "bench"]),

@@ -223,6 +223,12 @@ pub enum ChangeError {
     /// Another node already has the new node's name.
     #[error("another node has the name {0:?}; restart the new node with a unique `node.name`")]
     NameTaken(String),
+    /// The archive location of this datacenter cannot change again yet.
+    #[error(
+        "the archive location of {0} is still being filled, and no other has all objects; wait until `trunkline status` shows a \
+         complete location, or return to the previous URL"
+    )]
+    LocationFilling(DatacenterName),
     /// The list of retired nodes would overflow.
     #[error("the map has reached its limit of {REPLACED_NODES_MAX} replaced or removed nodes")]
     TooManyReplaced,
@@ -373,6 +379,7 @@ impl ClusterMap {
         }
         let (id, phase) = (next.version, Phase::Copy);
         next.change = Some(Change { id, phase, other: target, bytes, rate_limit, switched_in: None });
+        next.refill_locations_of_target();
         let size = serde_json::to_vec(&next.without_policy()).map_or(usize::MAX, |json| json.len());
         if size > CHANGE_MAP_BYTES_MAX {
             return Err(ChangeError::MapTooLarge(size));
@@ -398,6 +405,7 @@ impl ClusterMap {
                     let successor = self.placement().node_in_slot(node.slot());
                     next.retire(node, successor.filter(|_| change.phase == Phase::Verify).map(|new| new.id));
                 }
+                next.drop_removed_locations(self);
                 return Some(next);
             }
         };
@@ -455,6 +463,9 @@ impl ClusterMap {
             let datacenters = placement.datacenters.iter_mut();
             datacenters.filter(|datacenter| datacenter.name == *name).for_each(|found| found.lost = lost);
         });
+        if !lost {
+            next.refill_location(name);
+        }
         Ok((known.lost != lost).then_some(next))
     }
 
@@ -521,6 +532,7 @@ impl ClusterMap {
             return Err(ChangeError::NoDatacenterKept);
         }
         self.members().filter(|node| node.datacenter == *name).for_each(|node| next.retire(node, None));
+        next.drop_removed_locations(self);
         next.checked().map(Some)
     }
 
@@ -555,6 +567,10 @@ impl ClusterMap {
         }
         let lost_nodes = self.members().filter(|node| !survivors.contains(&node.datacenter));
         lost_nodes.for_each(|node| next.retire(node, None));
+        for returning in self.all_datacenters().filter(|own| own.lost && survivors.contains(&own.name)) {
+            next.refill_location(&returning.name);
+        }
+        next.drop_removed_locations(self);
         next.checked()
     }
 
@@ -582,7 +598,7 @@ impl ClusterMap {
     }
 
     /// Returns a copy with the next version, and with a cutover for that version.
-    fn next_with_cutover(&self) -> Self {
+    pub(super) fn next_with_cutover(&self) -> Self {
         Self { version: self.version + 1, cutover: self.version + 1, ..self.clone() }
     }
 
@@ -643,4 +659,4 @@ impl ClusterMap {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -1,14 +1,15 @@
 //! The overview: the problems of the cluster and of its subscriptions, the charts, and then the datacenters.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
 use trunkline_api::admin_v1::{
-    DiskStatus, GetChangeResponse, GroupSummary, NodeState, NodeStatus, ProblemSeverity, ReplicationSummary,
-    StatusRequest, StatusResponse, admin_service,
+    ArchiveSummary, DiskStatus, GetChangeResponse, GroupSummary, LocationState, LocationSummary, NodeState,
+    NodeStatus, ProblemSeverity, ReplicationSummary, StatusRequest, StatusResponse, admin_service,
 };
 use trunkline_client::api::{HistorySample, ListSubscriptionsResponse};
 use trunkline_health::{
@@ -70,6 +71,7 @@ pub(super) async fn show(session: Session, Query(scope): Query<Scope>) -> Page {
             @if let Ok(status) = &status {
                 div.columns { (replication(&status.replication)) (groups(&status.groups)) }
                 (storage(&status.nodes))
+                @if let Some(summary) = &status.archive { (archive(summary)) }
                 (last_backup(&status.nodes))
             }
         }
@@ -140,6 +142,36 @@ fn change(change: &GetChangeResponse) -> Markup {
                 (figure("Limit per source", format!("{}/s", format::bytes(change.rate_limit)), Tone::Neutral))
             }
             @if !change.waiting_for.is_empty() { (table(&["Waiting for", "Reason"], waits)) }
+        }
+    }
+}
+
+fn archive(summary: &ArchiveSummary) -> Markup {
+    let cells = |location: &LocationSummary| {
+        let (tone, state) = match location.state() {
+            LocationState::Lost => (Tone::Warning, "datacenter lost"),
+            _ if !location.error.is_empty() => (Tone::Bad, "failing"),
+            LocationState::Complete => (Tone::Good, "complete"),
+            LocationState::Filling => (Tone::Neutral, "filling"),
+            LocationState::Unused | LocationState::Unspecified => (Tone::Neutral, "unused"),
+        };
+        html! {
+            td.nowrap { (location.datacenter) }
+            td.name { (location.url) @if !location.previous_url.is_empty() { " (before: " (location.previous_url) ")" } }
+            td.nowrap title=(location.error) { span.dot.(tone) { (state) } }
+        }
+    };
+    let left = Some(Duration::from_secs(summary.disk_full_in_seconds)).filter(|left| !left.is_zero());
+    html! {
+        section.card.compact {
+            header { h2 { "Archive" } }
+            dl.figures {
+                (figure("Archived", format::bytes(summary.archived_bytes), Tone::Neutral))
+                (figure("Objects", format::count(summary.objects), Tone::Neutral))
+                (figure("Backlog", format::bytes(summary.backlog_bytes), Tone::Neutral))
+                (figure("Disks full in", left.map_or_else(|| NONE.to_owned(), format::duration), Tone::Neutral))
+            }
+            (table(&["Datacenter", "Location", "State"], summary.locations.iter().map(cells)))
         }
     }
 }

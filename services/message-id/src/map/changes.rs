@@ -17,6 +17,7 @@ use trunkline_wire::internal::{
 
 use super::decision::{Decision, Proposal, decide};
 use super::group::{CHANGE_ATTEMPTS, MapGroup, check_cluster};
+use super::location_check::check_joining_stores;
 use super::poll::{Poller, Responses};
 use super::progress::{Participants, copied_bytes, unmet_conditions};
 use super::request::Request;
@@ -69,7 +70,7 @@ pub(crate) async fn status(
     deadline: Instant,
 ) -> Result<GetChangeResponse, MapError> {
     let map = confirmed_map(group, cluster, deadline).await?;
-    let responses = poller.progress(&map).await;
+    let (responses, joining) = futures::join!(poller.progress(&map), check_joining_stores(poller, &map));
     let mut status = GetChangeResponse {
         map_version: map.version,
         copied_bytes: copied_bytes(&map, &responses),
@@ -77,6 +78,7 @@ pub(crate) async fn status(
         last_cancelled_id: map.last_cancelled,
         ..GetChangeResponse::default()
     };
+    status.waiting_for.extend(joining);
     if let Some(change) = &map.change {
         (status.change_id, status.phase) = (change.id, change.phase.to_string());
         (status.total_bytes, status.rate_limit) = (change.bytes, change.rate_limit);
@@ -176,6 +178,12 @@ fn encode_plan(map: &ClusterMap, proposal: &Proposal, responses: &Responses, rat
         bytes_gained: store.bytes_gained,
         bytes_lost: store.bytes_lost,
     });
+    let mut warnings: Vec<String> =
+        plan.warnings.iter().map(|warning| describe(warning, responses)).collect();
+    let last = std::iter::successors(next.advance().filter(|_| !immediate), ClusterMap::advance).last();
+    warnings.extend(map.dropped_locations(last.as_ref().unwrap_or(next)).into_iter().map(|url| {
+        format!("the archive location {url} is no longer used afterwards; then delete its objects yourself")
+    }));
     ChangePlan {
         immediate,
         bytes: plan.bytes,
@@ -190,7 +198,7 @@ fn encode_plan(map: &ClusterMap, proposal: &Proposal, responses: &Responses, rat
             .map(|node| node.name.clone())
             .collect(),
         removed_nodes: map.members().filter(|node| !remains(node)).map(|node| node.name.clone()).collect(),
-        warnings: plan.warnings.iter().map(|warning| describe(warning, responses)).collect(),
+        warnings,
         lowers_redundancy: plan.lowers_redundancy,
     }
 }

@@ -8,20 +8,21 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_api::Message;
+use trunkline_api::admin_v1::ArchiveReport;
 use trunkline_api::method::Unary;
+use trunkline_api::{Message, Status};
 use trunkline_ordering::group::GroupState;
 use trunkline_placement::{all_voters, voters_by_distance};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
-use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Phase, Role};
+use trunkline_types::{ClusterMap, DatacenterName, GroupId, Node, NodeId, Phase, Role};
 use trunkline_wire::internal::map_service::GET_FENCE;
-use trunkline_wire::internal::node_service::IDENTIFY;
+use trunkline_wire::internal::node_service::{GET_STATUS, IDENTIFY};
 use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
 use trunkline_wire::internal::store_change_service::POLL_STORE;
 use trunkline_wire::internal::{
-    GetFenceRequest, IdentifyRequest, IdentifyResponse, PollStoreRequest, PollStoreResponse,
-    RaftGetMembershipRequest, RaftGetMembershipResponse,
+    GetFenceRequest, GetStatusRequest, IdentifyRequest, IdentifyResponse, PollStoreRequest,
+    PollStoreResponse, RaftGetMembershipRequest, RaftGetMembershipResponse,
 };
 
 use crate::groups::member::Members;
@@ -95,6 +96,27 @@ impl Poller {
         identities.into_iter().flatten().filter(|(id, identity)| identity.node == id.0).collect()
     }
 
+    /// Returns the archive reports of the stores that respond, in the datacenters that `is_wanted` accepts.
+    pub(super) async fn archive_reports(
+        &self,
+        map: &ClusterMap,
+        is_wanted: impl Fn(&DatacenterName) -> bool,
+    ) -> BTreeMap<NodeId, ArchiveReport> {
+        let stores = map.members_of(Role::MessageStore).filter(|store| is_wanted(&store.datacenter));
+        let stores: Vec<&Node> = stores.collect();
+        join_all(stores.iter().map(|store| self.archive_report(store))).await.into_iter().flatten().collect()
+    }
+
+    async fn archive_report(&self, store: &Node) -> Option<(NodeId, ArchiveReport)> {
+        let report = self.call(store, GET_STATUS, &GetStatusRequest::default()).await?;
+        Some((store.id, report.archive.filter(|_| report.node == store.id.0)?))
+    }
+
+    /// Returns a random number.
+    pub(super) fn nonce(&self) -> u64 {
+        self.ctx.process.random()
+    }
+
     async fn identify(&self, node: &Node) -> Option<(NodeId, IdentifyResponse)> {
         Some((node.id, self.call(node, IDENTIFY, &IdentifyRequest {}).await?))
     }
@@ -158,9 +180,18 @@ impl Poller {
         method: Unary<Q, A>,
         request: &Q,
     ) -> Option<A> {
+        self.call_until(node, method, request, Instant::now() + QUERY_TIMEOUT).await.ok()
+    }
+
+    pub(super) async fn call_until<Q: Message, A: Message + Default>(
+        &self,
+        node: &Node,
+        method: Unary<Q, A>,
+        request: &Q,
+        deadline: Instant,
+    ) -> Result<A, Status> {
         let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-        let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
-        self.ctx.network.call(&peer, method, request, options).await.ok()
+        self.ctx.network.call(&peer, method, request, CallOptions::until(deadline)).await
     }
 }
 

@@ -103,6 +103,10 @@ pub(super) fn unmet_conditions(
         let reason = check_group(map, group, responses);
         unmet.extend(reason.map(|reason| ChangeWait { name: group.to_string(), reason }));
     }
+    unmet.extend(map.locations_delaying_change().map(|datacenter| ChangeWait {
+        name: datacenter.0.clone(),
+        reason: format!("is filling its archive location {}", map.archive[datacenter].url),
+    }));
     unmet
 }
 

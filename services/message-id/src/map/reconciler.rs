@@ -14,6 +14,7 @@ use trunkline_cluster::metrics::computed_gauge;
 use trunkline_types::{ClusterMap, Phase};
 
 use super::group::{CommittedMap, MapGroup, PROPOSAL_DEADLINE};
+use super::location_check::check_joining_stores;
 use super::poll::Poller;
 use super::progress::{Participants, ProgressDetector, copied_bytes, unmet_conditions};
 
@@ -133,9 +134,14 @@ impl Reconciler {
                 return;
             }
             let responses = self.poller.progress(map).await;
-            let unmet = unmet_conditions(map, &participants, &responses);
+            let mut unmet = unmet_conditions(map, &participants, &responses);
+            // Filling a location can take days, and one that fails has its own alert.
+            let is_only_filling = !unmet.is_empty() && unmet.len() == map.locations_delaying_change().count();
+            if unmet.is_empty() {
+                unmet = check_joining_stores(&self.poller, map).await;
+            }
             copied = copied_bytes(map, &responses).max(copied);
-            if detector.record(&responses, unmet.len()) {
+            if detector.record(&responses, unmet.len()) || is_only_filling {
                 progressed_at = Instant::now();
             }
             self.metrics.set(copied, unmet.len(), progressed_at.elapsed());

@@ -11,6 +11,8 @@ use tokio::time::{Instant, timeout};
 use trunkline_ports::objects::{ListedObject, ObjectError, ObjectStore};
 use trunkline_types::{DatacenterName, MutexExt as _};
 
+use super::marker::VerifiedMarker;
+
 /// A request times out after this time, plus the time of its bytes at [`RATE_MIN`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// In bytes per second.
@@ -36,6 +38,8 @@ enum RequestKind {
     Get,
     List,
     Delete,
+    /// The check of the marker's content.
+    Marker,
 }
 
 /// An opened location.
@@ -47,7 +51,8 @@ pub(crate) struct Location {
     /// Every request fails if the location could not be opened.
     store: Result<Arc<dyn ObjectStore>, ObjectError>,
     /// By [`RequestKind`].
-    failures: Mutex<[Option<Failure>; 4]>,
+    failures: Mutex<[Option<Failure>; 5]>,
+    pub(super) verified: Mutex<Option<VerifiedMarker>>,
 }
 
 impl Location {
@@ -56,7 +61,7 @@ impl Location {
         url: String,
         store: Result<Arc<dyn ObjectStore>, ObjectError>,
     ) -> Self {
-        Self { datacenter, url, store, failures: Mutex::default() }
+        Self { datacenter, url, store, failures: Mutex::default(), verified: Mutex::default() }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -128,14 +133,20 @@ impl Location {
         let timed_out =
             |_| Err(ObjectError::Unavailable(format!("no response within {} s", limit.as_secs())));
         let result = timeout(limit, request).await.unwrap_or_else(timed_out);
+        self.record(kind, result.as_ref().err().filter(|error| **error != ObjectError::Missing).cloned());
+        result
+    }
+
+    /// Records why the marker forbids using the location, or that it no longer does.
+    pub(super) fn set_marker_error(&self, error: Option<String>) {
+        self.record(RequestKind::Marker, error.map(ObjectError::Refused));
+    }
+
+    fn record(&self, kind: RequestKind, error: Option<ObjectError>) {
         let (now, mut failures) = (Instant::now(), self.failures.locked());
         let failure = &mut failures[kind as usize];
         let since = failure.as_ref().map_or(now, |failure| failure.since);
-        *failure = match &result {
-            Ok(_) | Err(ObjectError::Missing) => None,
-            Err(error) => Some(Failure { error: error.clone(), since, retry_at: now + RETRY_INTERVAL }),
-        };
-        result
+        *failure = error.map(|error| Failure { error, since, retry_at: now + RETRY_INTERVAL });
     }
 }
 

@@ -82,7 +82,8 @@ impl Locations {
 
     /// Returns the distinct locations that an upload under `map` must reach: those of all datacenters that are not lost.
     pub(crate) fn for_writing(&self, map: &ClusterMap) -> Vec<Arc<Location>> {
-        let required = map.archive.iter().filter(|(datacenter, _)| !is_lost(map, datacenter));
+        let is_required = |name: &DatacenterName| map.any_datacenter(name).is_some_and(|datacenter| !datacenter.lost);
+        let required = map.archive.iter().filter(|(datacenter, _)| is_required(datacenter));
         self.open_distinct(required.map(|(datacenter, location)| (datacenter, location.url.as_str())))
     }
 
@@ -174,14 +175,10 @@ impl Locations {
     }
 }
 
-/// Returns the current and the previous URL of each datacenter.
+/// Returns the current and the previous URL of each datacenter, except one that has yet to be added.
 fn urls(map: &ClusterMap) -> impl Iterator<Item = (&DatacenterName, &str)> {
-    map.archive.iter().flat_map(|(datacenter, location)| {
-        [Some(&location.url), location.previous_url.as_ref()]
-            .into_iter()
-            .flatten()
-            .map(move |url| (datacenter, url.as_str()))
-    })
+    let used = map.archive.iter().filter(|(datacenter, _)| map.any_datacenter(datacenter).is_some());
+    used.flat_map(|(datacenter, location)| location.urls().map(move |url| (datacenter, url)))
 }
 
 fn is_lost(map: &ClusterMap, datacenter: &DatacenterName) -> bool {

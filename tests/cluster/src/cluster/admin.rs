@@ -11,7 +11,7 @@ use trunkline_api::admin_v1::change_cluster_request::Operation;
 use trunkline_api::admin_v1::{
     CancelChangeRequest, ChangeClusterRequest, ChangeClusterResponse, DeclareDatacenterRequest,
     DesiredCluster, DesiredDatacenter, FinalizeUpgradeRequest, GetChangeRequest, GetChangeResponse,
-    NodeReference, RecoverClusterRequest, SetChangeRateRequest, admin_service,
+    NodeReference, RecoverClusterRequest, SetArchiveLocationsRequest, SetChangeRateRequest, admin_service,
 };
 use trunkline_api::method::Unary;
 use trunkline_api::{Message, Status};
@@ -165,6 +165,25 @@ impl Admin {
     pub async fn declare_lost(&self, datacenter: &DatacenterName) -> Result<(), Status> {
         let request = DeclareDatacenterRequest { datacenter: datacenter.to_string(), lost: true };
         self.call_service(admin_service::DECLARE_DATACENTER, request).await.map(drop)
+    }
+
+    /// Withdraws that a datacenter is lost.
+    ///
+    /// # Errors
+    /// The error of the call.
+    pub async fn declare_recovered(&self, datacenter: &DatacenterName) -> Result<(), Status> {
+        let request = DeclareDatacenterRequest { datacenter: datacenter.to_string(), lost: false };
+        self.call_service(admin_service::DECLARE_DATACENTER, request).await.map(drop)
+    }
+
+    /// Gives datacenters these archive locations, or without any checks the current ones. Returns whether the map has changed.
+    ///
+    /// # Errors
+    /// The rejection, or the error of the call.
+    pub async fn set_locations(&self, urls: &[(&str, &str)]) -> Result<bool, Status> {
+        let urls = urls.iter().map(|&(datacenter, url)| (datacenter.to_owned(), url.to_owned())).collect();
+        let request = SetArchiveLocationsRequest { urls, default_url: String::new() };
+        Ok(self.call_service(admin_service::SET_ARCHIVE_LOCATIONS, request).await?.changed)
     }
 
     /// Recovers the cluster with only the datacenter `survivor`.

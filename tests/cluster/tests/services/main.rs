@@ -11,6 +11,7 @@
 )]
 
 mod harness;
+mod locations;
 mod message_id;
 mod metadata;
 mod pop;

@@ -290,6 +290,7 @@ class Target:
             **dict.fromkeys(["AdminService/SetChangeRate", "MapService/SetChangeRate"], {"change_id": 1, "rate_limit": 1}),
             **dict.fromkeys(["AdminService/FinalizeUpgrade", "MapService/FinalizeUpgrade"], {"feature_version": 1}),
             "AdminService/RecoverCluster": {"datacenters": ["unknown"], "dry_run": True},
+            "AdminService/SetArchiveLocations": {"urls": {"unknown": ""}},
             "AccessService/Grant": {"principal": self.topic, "permissions": ["PERMISSION_ADMIN"]},
             "AccessService/Revoke": {"principal": "marker", "all": True},
             "AccessService/SetPrincipalQuota": {"principal": self.topic, "streams": {"value": 1}},

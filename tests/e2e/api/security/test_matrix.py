@@ -35,8 +35,8 @@ INTERNAL = {
     **rows("RecoveryService", VOTERS, ("InspectGroup RecoverGroup", {ID})),
     **rows("MetadataService", VOTERS, ("WatchChanges AwaitVisible", {PUSH, POP})),
     **rows("MapService", {ID}, ("ChangeCluster GetChange CancelChange SetChangeRate GetFence ChangePolicy GetPolicy", {ID})),
-    **rows("MapService", {ID}, ("ConfirmMap", VOTERS), ("FinalizeUpgrade", {ID})),
-    **rows("StoreChangeService", {STORE}, ("PollStore", {ID})),
+    **rows("MapService", {ID}, ("ConfirmMap", VOTERS), ("FinalizeUpgrade SetArchiveLocations", {ID})),
+    **rows("StoreChangeService", {STORE}, ("PollStore CheckLocation", {ID})),
     **rows(
         "OrderService",
         {ID},
@@ -80,6 +80,7 @@ INTERNAL = {
 ADMIN = {
     *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Scrub".split()),
     *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate FinalizeUpgrade RecoverCluster".split()),
+    "AdminService/SetArchiveLocations",
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas DescribeCaller".split()),
     *(f"AccessService/{name}" for name in "AddRevocation DeleteRevocation ListRevocations".split()),
 }
@@ -283,7 +284,7 @@ CLUSTER_WIDE = {
     "monitor": MONITOR,
     "backup": {*MONITOR, *BACKUP_CALLS[:6], "PopService/Fetch", *(f"AccessService/List{name}" for name in ("Grants", "Quotas", "Revocations"))},
     "operate": {*MONITOR, "TransactionService/AbortTransaction", *(name for name in ADMIN if name.startswith("AdminService/"))}
-    - {"AdminService/RecoverCluster"},
+    - {"AdminService/RecoverCluster", "AdminService/SetArchiveLocations"},
 }
 
 

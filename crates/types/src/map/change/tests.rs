@@ -12,10 +12,9 @@ fn like(old: NodeId, id: u64) -> Node {
     Node { id: NodeId(id), ..three_datacenters().node(old).unwrap().clone() }
 }
 
-/// Returns a map in `Copy`, whose target has the datacenter lax (nodes 121 to 123) in place of sea (nodes 21 to 23).
-fn moving() -> ClusterMap {
-    let map = three_datacenters();
-    let mut target = map.placement().to_placement();
+/// Returns a placement that has the datacenter lax (nodes 121 to 123) in place of sea (nodes 21 to 23).
+pub(in crate::map) fn moving_target() -> Placement {
+    let mut target = three_datacenters().placement().to_placement();
     target.remove_datacenter(&"sea".into());
     let round_trip_ms = [("nyc".into(), 90), ("mci".into(), 40)].into();
     target.datacenters.push(Datacenter { name: "lax".into(), round_trip_ms, lost: false, buckets: None });
@@ -23,7 +22,12 @@ fn moving() -> ClusterMap {
         let name = format!("lax-{id}");
         target.nodes.push(Node { datacenter: "lax".into(), name, ..like(NodeId(id), id + 100) });
     }
-    map.start(target, 5, 1_000).unwrap()
+    target
+}
+
+/// Returns a map in `Copy` on its way to [`moving_target`].
+fn moving() -> ClusterMap {
+    three_datacenters().start(moving_target(), 5, 1_000).unwrap()
 }
 
 fn advanced(map: &ClusterMap, steps: usize) -> ClusterMap {

@@ -138,6 +138,7 @@ impl ObjectWriter {
             aborted: pairs(&self.aborted),
             lost: pairs(&self.lost),
         };
+        let aborted = index.aborted.as_chunks::<2>().0.iter().map(|[start, end]| end - start).sum();
         let footer = self.cipher.into_footer(index.encode_to_vec());
         let object = ArchivedObject {
             serial,
@@ -149,6 +150,7 @@ impl ObjectWriter {
             message_bytes: self.message_bytes,
             commit_time_max_ms,
             timestamp_max_ms,
+            aborted,
         };
         self.parts.push(footer);
         (object, self.parts)

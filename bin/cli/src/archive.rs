@@ -1,0 +1,137 @@
+//! `trunkline archive`: sets the places where datacenters keep archived messages.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use trunkline_api::admin_v1::{
+    ArchiveSummary, LocationState, LocationSummary, SetArchiveLocationsRequest, SetArchiveLocationsResponse,
+    admin_service,
+};
+use trunkline_json::to_json;
+use trunkline_types::ByteSize;
+
+use crate::admin::{ADMIN_SETTING, call_each, quorum_first};
+use crate::args::AdminConnection;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::{self, escape};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  trunkline archive set nyc=s3://old-nyc/prod mci=s3://old-mci/prod sea=s3://old-sea/prod
+  # one location for all datacenters
+  trunkline archive set s3://old-messages/prod
+  # move the objects of sea
+  trunkline archive set sea=gs://old-sea/prod
+  # check the current locations, and fill one that was emptied
+  trunkline archive set
+
+Needs the admin permission. `trunkline status` shows the locations and the backlog. See docs/operations/archive.md.";
+
+/// Timeout of the call to one admin address. A location that does not respond must time out first, so that the error names it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The subcommands of `trunkline archive`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// Set the locations to which old messages move. Nothing changes unless every store can use them with its credentials and
+    /// keys. A cluster cannot return to having none. Safe to repeat
+    #[command(after_help = EXAMPLES)]
+    Set {
+        /// An s3://, gs:// or az:// URL, or a directory that all stores share. The first command must cover every datacenter. A URL
+        /// without a name is for all datacenters that are not named. `NAME=` removes the location of a datacenter that was never added
+        #[arg(value_name = "DATACENTER=URL")]
+        location: Vec<String>,
+        #[command(flatten)]
+        connection: AdminConnection,
+    },
+}
+
+pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
+    let Command::Set { location, connection } = command;
+    let (request, network) = (parse(&location)?, context.network_for(&connection.credentials)?);
+    let addresses = quorum_first(&network, connection.addresses()?).await;
+    let method = admin_service::SET_ARCHIVE_LOCATIONS;
+    let result = call_each(&network, &addresses, method, &request, CALL_TIMEOUT, |_| true).await;
+    let (_, response) = result.map_err(|error| Failure::from_status(&error, ADMIN_SETTING))?;
+    Ok(context.out.print_with(|| [to_json(&response)], |out| write_result(&response, out))?)
+}
+
+/// No error repeats an argument, which may have a secret.
+fn parse(arguments: &[String]) -> Result<SetArchiveLocationsRequest, Failure> {
+    let usage = |problem: &str| Err(Failure::Usage(problem.to_owned()));
+    let mut request = SetArchiveLocationsRequest::default();
+    for argument in arguments {
+        match argument.split_once('=').filter(|(name, _)| !name.contains([':', '/'])) {
+            Some((name, url)) if request.urls.insert(name.to_owned(), url.to_owned()).is_some() => {
+                return usage(&format!("datacenter {} is named twice", escape(name)));
+            }
+            Some(_) => {}
+            None if !argument.contains('/') => {
+                return usage("a location must be DATACENTER=URL, or a URL such as s3://bucket/prefix");
+            }
+            None if !request.default_url.is_empty() => {
+                return usage("only one URL may lack a datacenter; write the others as DATACENTER=URL");
+            }
+            None => request.default_url.clone_from(argument),
+        }
+    }
+    Ok(request)
+}
+
+fn write_result(response: &SetArchiveLocationsResponse, out: &mut dyn Write) -> io::Result<()> {
+    let outcome = if response.changed { "the cluster map has changed" } else { "nothing has changed" };
+    writeln!(out, "every store has passed the check, and {outcome}")?;
+    write_locations(&response.locations, out)?;
+    if response.locations.iter().any(|location| !location.previous_url.is_empty()) {
+        writeln!(
+            out,
+            "\nKeep a previous location while `trunkline status` lists it. Then delete its objects yourself."
+        )?;
+    }
+    Ok(())
+}
+
+/// Writes the section of `trunkline status`.
+pub(crate) fn write_summary(summary: &ArchiveSummary, out: &mut dyn Write) -> io::Result<()> {
+    let (archived, backlog) = (ByteSize(summary.archived_bytes), ByteSize(summary.backlog_bytes));
+    let objects = output::count(summary.objects, "object");
+    writeln!(out, "\narchive: {archived} in {objects}, with a backlog of {backlog}")?;
+    write_locations(&summary.locations, out)
+}
+
+fn write_locations(locations: &[LocationSummary], out: &mut dyn Write) -> io::Result<()> {
+    let mut table = output::table(&["datacenter", "archive location", "previous", "state"], &[]);
+    for location in locations {
+        let state = match location.state() {
+            LocationState::Unused => "unused until the datacenter is added".to_owned(),
+            state => output::words(state.as_str_name(), "LOCATION_STATE_"),
+        };
+        let state = if location.error.is_empty() { state } else { format!("{state}, failing") };
+        let row = [&location.datacenter, &location.url, &location.previous_url, &state];
+        table.add_row(row.map(|text| output::cell(text)));
+    }
+    output::append_table(out, &table)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(arguments: &str) -> Result<SetArchiveLocationsRequest, Failure> {
+        parse(&Vec::from_iter(arguments.split_whitespace().map(str::to_owned)))
+    }
+
+    #[test]
+    fn url_without_a_name_is_the_default() {
+        let request = parsed("s3://all/a=b sea=gs://sea/a=b lax=").unwrap();
+        assert_eq!(request.default_url, "s3://all/a=b");
+        assert_eq!((request.urls["sea"].as_str(), request.urls["lax"].as_str()), ("gs://sea/a=b", ""));
+    }
+
+    #[test]
+    fn ambiguous_arguments_are_rejected() {
+        for arguments in ["nyc s3://a", "s3://a s3://b", "nyc=s3://a nyc=s3://b"] {
+            assert!(matches!(parsed(arguments), Err(Failure::Usage(_))), "{arguments}");
+        }
+    }
+}
