@@ -52,6 +52,7 @@ const RULES: &[Rule] = &[
     (replication::COPY_LOG.path(), &[STORE], &[STORE]),
     (replication::FETCH_RECORD.path(), &[STORE], &[STORE]),
     (replication::LIST_LOG_ENDS.path(), &[STORE], &[STORE]),
+    (replication::CONFIRM_SWEEP.path(), &[STORE], &[STORE]),
     (pop_peer::FORWARD_POP.path(), &[POP], &[POP]),
     (pop_peer::FORWARD_ACK.path(), &[POP], &[POP]),
     (pop_peer::DESCRIBE_DISPATCH.path(), &[POP], &[POP]),

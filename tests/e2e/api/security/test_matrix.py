@@ -64,7 +64,7 @@ INTERNAL = {
     **rows("MembershipService", {POP}, ("ForwardMemberCall", {POP})),
     **rows("BrokerService", {ID}, ("ExchangeGateways", {POP})),
     **rows("PopPeerService", {POP}, ("ForwardPop ForwardAck DescribeDispatch FindStalls SubscriptionChanged Ping", {POP})),
-    **rows("ReplicationService", {STORE}, ("Replicate CopyIndex CopyLog FetchRecord ListLogEnds", {STORE})),
+    **rows("ReplicationService", {STORE}, ("Replicate CopyIndex CopyLog FetchRecord ListLogEnds ConfirmSweep", {STORE})),
     **rows(
         "StoreService",
         {STORE},
