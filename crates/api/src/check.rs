@@ -278,7 +278,8 @@ pub fn topic_options(options: &TopicOptions) -> Result<(), Status> {
     }
     crate::partitions::check_options(options)?;
     compaction(options)?;
-    retention(options)
+    retention(options)?;
+    local_retention(options)
 }
 
 fn compaction(options: &TopicOptions) -> Result<(), Status> {
@@ -319,6 +320,20 @@ fn retention(options: &TopicOptions) -> Result<(), Status> {
     if let Some(until) = options.retain_until_acknowledged {
         let max = (age * RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX).min(RETENTION_AGE_MAX);
         within("options.retain_until_acknowledged", until, age, max)?;
+    }
+    Ok(())
+}
+
+/// The local limits may exceed those of the retention, and then have no effect. Lowering the retention thus never fails because
+/// of them.
+fn local_retention(options: &TopicOptions) -> Result<(), Status> {
+    if let Some(age) = options.local_retention_age {
+        within("options.local_retention_age", age, Duration::ZERO, RETENTION_AGE_MAX)?;
+    }
+    let bytes = options.local_retention_bytes;
+    if bytes > RETENTION_BYTES_MAX {
+        let problem = format!("is {bytes}, at most {RETENTION_BYTES_MAX} is allowed");
+        return Err(invalid("options.local_retention_bytes", problem));
     }
     Ok(())
 }
@@ -442,6 +457,14 @@ mod tests {
                 },
                 "options.retain_until_acknowledged is 2001 s, from 2 s to 2000 s are allowed",
             ),
+            (
+                TopicOptions { local_retention_age: seconds(3_651 * 86_400), ..none() },
+                "options.local_retention_age is 3651 days, from 0 s to 3650 days are allowed",
+            ),
+            (
+                TopicOptions { local_retention_bytes: u64::MAX, ..none() },
+                "options.local_retention_bytes is 18446744073709551615, at most 1125899906842624 is allowed",
+            ),
         ];
         for (options, problem) in table {
             assert_eq!(topic_options(&options).expect_err(problem).message(), problem);
@@ -450,6 +473,8 @@ mod tests {
             retention_age: seconds(60),
             retention_bytes: 1 << 20,
             retain_until_acknowledged: seconds(600),
+            local_retention_age: seconds(0),
+            local_retention_bytes: 1,
             ..none()
         };
         assert!(topic_options(&none()).is_ok() && topic_options(&all).is_ok());

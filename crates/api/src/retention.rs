@@ -13,6 +13,8 @@ const TOMBSTONE_RETENTION_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
 /// The time by which a topic's maximum compaction lag exceeds its minimum one, unless it is set. It bounds how long replaced
 /// values stay on disk, at the cost of about one compaction in this time.
 const COMPACTION_LAG_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// The default of the age from which messages may be archived.
+const LOCAL_RETENTION_AGE_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
 
 impl TopicOptions {
     /// The names of the options that only the server sets. An update mask must not contain them.
@@ -21,6 +23,11 @@ impl TopicOptions {
     /// Returns the age at which messages expire, which may be the default. Returns `None` if they are retained forever.
     pub fn expiry_age(&self) -> Option<Duration> {
         (!self.retain_forever).then(|| self.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT))
+    }
+
+    /// Returns the age from which messages may be archived.
+    pub fn local_retention_age_or_default(&self) -> Duration {
+        self.local_retention_age.and_then(to_std).unwrap_or(LOCAL_RETENTION_AGE_DEFAULT)
     }
 
     /// Adds the limits that apply if they are not set.

@@ -18,6 +18,7 @@
 //!
 //! **Invariant** (I10): a store counts as having a record only if it has reported so in a live session.
 
+mod archive;
 mod assignment;
 mod commit_time;
 mod compaction;
@@ -43,7 +44,7 @@ pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReferen
 pub use commit_time::{CommitClock, EntryTime, VoterClocks};
 pub use entry::{
     ApplyResult, CompactEntry, CompactionBounds, CompactionOutcome, CompactionStep, Cutover, DrainedStore,
-    Entry, Trim, TrimPart, WrittenCopies,
+    Entry, Trim, TrimPart, Upload, WrittenCopies,
 };
 pub use event::{EntryEvents, OrderEvent, OrderedRun};
 pub use expiry::{Expiry, Generation};

@@ -147,6 +147,13 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
             topic_id: topic.0,
             compaction: compaction.map(Into::into),
         }),
+        OrderEvent::Archived { topic, state, objects } => {
+            order_event::Kind::Archived(internal::ArchivedEvent {
+                topic_id: topic.0,
+                state: Some((*state).into()),
+                objects: objects.iter().map(|&object| object.into()).collect(),
+            })
+        }
         OrderEvent::OpenFrom { topic, first, ended_ms } => order_event::Kind::OpenFrom(internal::OpenFrom {
             ended_ms: ended_ms.unwrap_or(0),
             topic_id: topic.0,

@@ -16,27 +16,28 @@ use trunkline_rpc::{CallContext, PauseDetector, Receiver, Responder};
 use trunkline_types::TopicId;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_wire::internal::{
-    AdvanceTransactionRequest, AdvanceTransactionResponse, CancelDelayedRequest, CancelDelayedResponse,
-    ChangePolicyRequest, ChangePolicyResponse, CompactRequest, CompactResponse, ConfirmMapRequest,
-    ConfirmMapResponse, ForwardReportsRequest, ForwardReportsResponse, GetFenceRequest, GetFenceResponse,
-    GetPolicyRequest, GetPolicyResponse, GetReleasesRequest, GetReleasesResponse,
-    ListOpenTransactionsRequest, ListOpenTransactionsResponse, MapCancelChangeRequest,
-    MapChangeClusterRequest, MapFinalizeUpgradeRequest, MapGetChangeRequest, MapSetArchiveLocationsRequest, MapSetChangeRateRequest,
-    OrderBeginRestoreRequest, OrderConfirmCommitTimeRequest, OrderConfirmCommitTimeResponse,
-    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
-    OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
-    OrderFindTopicResponse, OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse,
-    OrderListTopicsRequest, OrderListTopicsResponse, OrderRestoreProducersRequest,
-    OrderRestoreProducersResponse, OrderTrimPartitionRequest, OrderTrimPartitionResponse,
-    OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest, ReleaseResponse, SessionRequests,
-    SessionResponses,
+    AdvanceTransactionRequest, AdvanceTransactionResponse, ArchiveRequest, ArchiveResponse,
+    CancelDelayedRequest, CancelDelayedResponse, ChangePolicyRequest, ChangePolicyResponse, CompactRequest,
+    CompactResponse, ConfirmMapRequest, ConfirmMapResponse, ForwardReportsRequest, ForwardReportsResponse,
+    GetFenceRequest, GetFenceResponse, GetPolicyRequest, GetPolicyResponse, GetReleasesRequest,
+    GetReleasesResponse, ListOpenTransactionsRequest, ListOpenTransactionsResponse, MapCancelChangeRequest,
+    MapChangeClusterRequest, MapFinalizeUpgradeRequest, MapGetChangeRequest, MapSetArchiveLocationsRequest,
+    MapSetChangeRateRequest, OrderBeginRestoreRequest, OrderConfirmCommitTimeRequest,
+    OrderConfirmCommitTimeResponse, OrderCreateTopicRequest, OrderCreateTopicResponse,
+    OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
+    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    OrderRestoreProducersRequest, OrderRestoreProducersResponse, OrderTrimPartitionRequest,
+    OrderTrimPartitionResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest,
+    ReleaseResponse, SessionRequests, SessionResponses,
 };
 
 use crate::error::{MapError, PeerError};
+use crate::leader::queries::LeaderQueries;
 use crate::map::{MapGroup, Poller, changes, check_cluster, locations, policy, upgrade};
 use crate::reports::{forward, session};
 use crate::topics::compaction::CompactionServer;
-use crate::topics::{Topics, releases, transactions};
+use crate::topics::{Topics, archive, releases, transactions};
 use crate::voter::Voter;
 
 /// The components that serve requests. Only the handlers in this file use the fields.
@@ -231,7 +232,11 @@ impl OrderService for Server {
         Ok(self.compactions.compact(response_deadline(&context), request).await?)
     }
 
-    async fn archive(&self, context: CallContext, request: ArchiveRequest) -> Result<ArchiveResponse, Status> {
+    async fn archive(
+        &self,
+        context: CallContext,
+        request: ArchiveRequest,
+    ) -> Result<ArchiveResponse, Status> {
         self.voter.ctx.check_sender(request.envelope.as_ref())?;
         Ok(archive::archive(&self.voter, &self.leaders, response_deadline(&context), request).await?)
     }

@@ -4,6 +4,7 @@
 mod location;
 mod pace;
 pub(crate) mod positions;
+pub(crate) mod queries;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +13,12 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use trunkline_cluster::Shutdown;
 use trunkline_ordering::group::{
-    CommitClock, CompactionOutcome, CompactionStep, Entry, EntryTime, Expiry, GroupLayout, GroupState,
-    Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
+    CommitClock, Entry, EntryTime, Expiry, GroupLayout, GroupState, Leader, Proposal, ProposalId,
+    ReportOutcome, ReportSource,
 };
 use trunkline_ports::{Batching, Committed, Leadership, NodeContext, ProposeError};
 use trunkline_types::limits::{EVENT_RUNS_KEPT, PROGRESS_INTERVAL};
@@ -27,6 +28,7 @@ use trunkline_wire::internal::forwarded_report::Kind;
 
 use self::location::LeaderLocation;
 use self::pace::AssignmentPace;
+use self::queries::{LeaderView, QUERIES_MAX, Query};
 use crate::convert;
 use crate::groups::clocks::Clocks;
 use crate::groups::member::Member;
@@ -45,15 +47,6 @@ const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 const POSITION_QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of reports that are processed before checking for something to propose.
 const REPORT_BATCH_MAX: usize = 256;
-/// Maximum number of compaction steps that wait for the driver. A store runs one compaction at a time.
-const COMPACTION_QUEUE_MAX: usize = 256;
-
-/// Asks the leader for the entry of a compaction step. `reply` is dropped if this node cannot propose now.
-pub(crate) struct CompactionQuery {
-    pub(crate) topic: TopicId,
-    pub(crate) step: CompactionStep,
-    pub(crate) reply: oneshot::Sender<Result<Entry, CompactionOutcome>>,
-}
 
 /// The result of a proposal, with the term in which it was made and its ID.
 type ProposalResult = (u64, ProposalId, Result<Committed, ProposeError>);
@@ -68,7 +61,7 @@ enum Event {
     /// An operator has confirmed the clocks.
     ClocksConfirmed,
     MapChanged,
-    Compaction(CompactionQuery),
+    Query(Query),
     Applied,
     Report(RoutedReport),
     ProposalDue,
@@ -106,7 +99,7 @@ pub(crate) struct LeaderDriver {
     /// The query of subscription positions that is in flight, if any.
     position_query: Option<BoxFuture<'static, BTreeMap<TopicId, MessageId>>>,
     position_query_at: Instant,
-    compactions: (mpsc::Sender<CompactionQuery>, mpsc::Receiver<CompactionQuery>),
+    queries: (mpsc::Sender<Query>, mpsc::Receiver<Query>),
 }
 
 impl LeaderDriver {
@@ -131,7 +124,7 @@ impl LeaderDriver {
             pace: AssignmentPace::new(&ctx.batching, &ctx.map()),
             position_query: None,
             position_query_at: Instant::now(),
-            compactions: mpsc::channel(COMPACTION_QUEUE_MAX),
+            queries: mpsc::channel(QUERIES_MAX),
             incomplete_logs: GaugeContribution::new(&metrics.incomplete_logs),
             ctx,
             event_history_max: options.event_history_max,
@@ -145,9 +138,9 @@ impl LeaderDriver {
         }
     }
 
-    /// Returns the queue through which the driver receives compaction steps.
-    pub(crate) fn compaction_queue(&self) -> mpsc::Sender<CompactionQuery> {
-        self.compactions.0.clone()
+    /// Returns the queue through which the driver receives queries.
+    pub(crate) fn query_queue(&self) -> mpsc::Sender<Query> {
+        self.queries.0.clone()
     }
 
     /// Runs until shutdown. The driver runs on every voter, but proposes only on the leader.
@@ -167,7 +160,7 @@ impl LeaderDriver {
                 }
                 Event::ClocksConfirmed => self.clock.confirm(),
                 Event::MapChanged => self.map_changed(),
-                Event::Compaction(query) => self.on_compaction(query),
+                Event::Query(query) => self.on_query(query),
                 Event::Applied => self.on_applied(),
                 Event::Report(first) => {
                     self.on_report(first);
@@ -196,7 +189,7 @@ impl LeaderDriver {
             Some(below) = OptionFuture::from(self.position_query.as_mut()) => Some(Event::PositionsReceived(below)),
             Ok(()) = self.confirmations.changed() => Some(Event::ClocksConfirmed),
             Ok(()) = self.map.changed() => Some(Event::MapChanged),
-            Some(query) = self.compactions.1.recv() => Some(Event::Compaction(query)),
+            Some(query) = self.queries.1.recv() => Some(Event::Query(query)),
             changed = self.applied.changed() => changed.is_ok().then_some(Event::Applied),
             report = reports.recv() => report.map(Event::Report),
             Some(()) = OptionFuture::from(self.propose_at.map(sleep_until)) => Some(Event::ProposalDue),
@@ -296,12 +289,10 @@ impl LeaderDriver {
         }
     }
 
-    fn on_compaction(&mut self, CompactionQuery { topic, step, reply }: CompactionQuery) {
+    fn on_query(&mut self, query: Query) {
         let Some((_, leader)) = &self.leading else { return };
         let Some(time) = self.clock.now() else { return };
-        let _ = reply.send(
-            self.member.read(|state| leader.compaction_entry(state, self.map_version, time, topic, step)),
-        );
+        self.member.read(|state| query(LeaderView { leader, state, map_version: self.map_version, time }));
     }
 
     fn on_proposal_completed(&mut self, (term, id, outcome): ProposalResult) {

@@ -1,6 +1,5 @@
 //! Starts the groups and the background tasks of a message-id node, and reports its status.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -100,8 +99,8 @@ pub fn start(
         let server = Arc::new(Server {
             pauses: ctx.process.pauses(),
             topics: Topics::new(voter.clone(), options.topics_per_group_max),
-            voter,
             compactions: CompactionServer::new(voter.clone(), leaders.clone()),
+            voter,
             leaders,
             map_group: map_group.clone(),
             poller,

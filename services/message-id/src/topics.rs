@@ -1,5 +1,6 @@
 //! Creates, updates, deletes, trims, finds, lists and restores topics.
 
+pub(crate) mod archive;
 pub(crate) mod compaction;
 pub(crate) mod releases;
 pub(crate) mod restore;

@@ -7,6 +7,7 @@ use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::{MessageId, NodeId, TopicId};
 
+use super::archive;
 use super::entry::{
     CompactEntry, CompactionBounds, CompactionOutcome, CompactionStep, TrimPart, WrittenCopies,
 };
@@ -65,7 +66,7 @@ impl Topic {
     /// below `replicated_below`.
     ///
     /// Returns `None` if the partition is not compacted, no message can be covered, another store is compacting it, or
-    /// several attempts have failed recently.
+    /// several attempts have failed recently. A compaction covers all archived messages, so it waits until they are old enough.
     pub fn plan_compaction(
         &self,
         store: NodeId,
@@ -157,6 +158,7 @@ fn finish(
     }
     topics.get_mut(topic)?.ages.forget_below(next.earliest);
     events.push(OrderEvent::Compacted { topic, compaction: Some(next) });
+    archive::remove_below(topics, topic, next.below, events);
     topics.drop_below(topic, next.below, events);
     topics.drop_below(topic.compacted_log(), next.first_position, events);
     Some(CompactionOutcome::Finished)
@@ -268,7 +270,8 @@ fn state_mut(topics: &mut TopicTable, topic: TopicId) -> Option<&mut CompactionS
     topics.get_mut(topic)?.compaction.as_deref_mut()
 }
 
-/// Removes a topic's oldest messages, compacted or not, at retention time `retention_ms`. Adds no event if the trim is rejected.
+/// Removes a topic's oldest messages, including compacted and archived ones, at retention time `retention_ms`. Adds no event if
+/// the trim is rejected.
 ///
 /// **Invariant** (I10): a message is trimmed by age only if it is old enough at that time. A trim is
 /// rejected if it was proposed under other topic options or extends beyond the assigned IDs.
@@ -279,5 +282,6 @@ pub(super) fn trim(topics: &mut TopicTable, part: TrimPart, retention_ms: u64, e
     let Some(topic) = topics.get_mut(part.topic).filter(is_valid) else { return };
     topic.ages.forget_below(part.below);
     expire(topics, part.topic, part.below, events);
+    archive::remove_below(topics, part.topic, part.below, events);
     topics.drop_below(part.topic, part.below, events);
 }

@@ -4,6 +4,7 @@
 //! encoding within that. Entries contain no message IDs to assign, because those are computed when the entry is applied.
 
 use minicbor::{Decode, Encode};
+use trunkline_types::archive::ArchivedObject;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::recovery::RecoveryNumber;
 use trunkline_types::releases::{Cancellation, DueKey, Round};
@@ -191,6 +192,9 @@ pub enum Entry {
         #[n(1)]
         commit_ms: u64,
     },
+    /// Records objects in the archive of a partition, and trims the local copies of their messages. Needs feature version 2.
+    #[n(18)]
+    Archive(#[n(0)] Upload),
     /// Starts a recovery (ADR 60). No record gets an ID until every partition has skipped the IDs that the lost datacenters may
     /// have assigned. Needs feature version 2, like the next two.
     #[n(30)]
@@ -201,6 +205,9 @@ pub enum Entry {
         /// The stores of the lost datacenters.
         #[n(1)]
         lost_stores: Vec<NodeId>,
+        /// Whether the cluster archives messages. Each partition then also skips the serials that the lost datacenters may have used.
+        #[n(2)]
+        has_archive: bool,
     },
     /// Makes further partitions skip their IDs, if the events of [`Self::Recover`] had no room for all.
     #[n(31)]
@@ -238,13 +245,35 @@ pub struct CompactEntry {
     pub step: CompactionStep,
 }
 
+/// A Raft entry with the objects that a store has written for a partition. [`Leader::archive_entry`](super::Leader::archive_entry)
+/// checks it.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Upload {
+    /// The version of the cluster map whose locations have the objects. The entry has no effect after a [`Cutover`] for a newer
+    /// version.
+    #[n(0)]
+    pub map_version: u64,
+    /// The partition.
+    #[n(1)]
+    pub topic: TopicId,
+    /// The entry has no effect unless this is the partition's next serial.
+    #[n(2)]
+    pub serial: u64,
+    /// Objects with that serial and consecutive IDs. If there are none, the entry only uses up the serial.
+    #[n(3)]
+    pub objects: Vec<ArchivedObject>,
+    /// Whether the only object replaces the first archived one, in order to erase its expired messages. Both have the same end.
+    #[n(4)]
+    pub replaces_first: bool,
+}
+
 /// A Raft entry that stops an [ordering group](crate#ordering) from acting on an outdated list of stores while the
 /// cluster is resized.
 ///
 /// A leader decides from its cluster map which stores must have a message before it gets an ID or is deleted. After a
 /// cutover, such decisions have no effect if they were proposed under an older map, because they may count stores that
-/// are no longer replicas. This applies to assignments, trims, compactions, and the entries that close logs or forget producers. A
-/// cutover that is not newer than the group's latest one has no effect either.
+/// are no longer replicas. This applies to assignments, trims, compactions, uploads, and the entries that close logs or forget
+/// producers. A cutover that is not newer than the group's latest one has no effect either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Cutover {
     /// The lowest map version under which entries are still accepted.
@@ -362,7 +391,7 @@ pub enum ApplyResult {
         records: u64,
     },
     /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Cutover`, `RestoreProducers`,
-    /// `Release`, `RequestTrim`, `PreferLeader` and the entries of a recovery: the number of changes that took effect.
+    /// `Release`, `RequestTrim`, `PreferLeader`, `Archive` and the entries of a recovery: the number of changes that took effect.
     #[n(5)]
     Changed(#[n(0)] u64),
     /// The result of `ConfigureTopic`.

@@ -15,6 +15,7 @@ use super::retention::Retention;
 const EVENT_BYTES: usize = 96;
 const RUN_BYTES: usize = 72;
 const PRODUCER_BYTES: usize = 20;
+const OBJECT_BYTES: usize = 112;
 
 /// A result of an applied Raft entry, such as new message IDs or a deleted topic. The message-id nodes stream these
 /// events to the stores, which build their index from them.
@@ -123,7 +124,7 @@ pub enum OrderEvent {
         #[n(2)]
         retention: Option<Retention>,
     },
-    /// Retention has removed a topic's oldest messages.
+    /// The oldest messages have left a topic's own log, because they have expired, or are compacted or archived.
     #[n(8)]
     Trimmed {
         /// The trimmed topic.
@@ -266,6 +267,7 @@ impl OrderEvent {
             | Self::Compacted { topic, .. }
             | Self::OpenFrom { topic, .. }
             | Self::Aborted { topic, .. }
+            | Self::Archived { topic, .. }
             | Self::Trimmed { topic, .. } => Some(topic.bucket()),
             Self::LogOpened { log, .. } | Self::LogCut { log, .. } => Some(log.bucket),
             Self::LogClosed { log, .. } => log.map(|log| log.bucket),
@@ -279,6 +281,7 @@ impl OrderEvent {
         match self {
             Self::Ordered { runs, .. } => runs.len(),
             Self::ProducersForgotten { producers, .. } => producers.len(),
+            Self::Archived { objects, .. } => 1 + objects.len(),
             _ => 1,
         }
     }
@@ -291,6 +294,7 @@ impl OrderEvent {
                 Self::Ordered { runs, .. } => runs.len() * RUN_BYTES,
                 Self::TopicConfigured { options, .. } => options.len(),
                 Self::ProducersForgotten { producers, .. } => producers.len() * PRODUCER_BYTES,
+                Self::Archived { objects, .. } => objects.len() * OBJECT_BYTES,
                 Self::TopicDeleted { .. }
                 | Self::Trimmed { .. }
                 | Self::Compacted { .. }

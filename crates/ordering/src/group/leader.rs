@@ -7,6 +7,7 @@
 //! | [`sessions`] | what each store has reported |
 //! | [`assigner`] | which records get message IDs next |
 //! | [`trims`] | which messages have expired |
+//! | [`uploads`] | which messages may be archived |
 //! | [`ProducerExpiry`] | which producers to forget |
 //! | [`HistoryTrimmer`] | which order events to drop |
 //! | [`InFlight`] | the proposals in flight |
@@ -19,6 +20,7 @@ mod dependencies;
 mod reported_runs;
 mod sessions;
 mod trims;
+mod uploads;
 
 use std::collections::BTreeMap;
 
@@ -457,14 +459,11 @@ impl Leader {
         topic: TopicId,
         step: CompactionStep,
     ) -> Result<Entry, CompactionOutcome> {
-        let replicated = |id: TopicId| {
-            let readable = |store| self.sessions.topic(store, id).map(|progress| progress.readable_end);
-            self.replicas.reached_by_every_datacenter(id.bucket(), readable)
-        };
         let partition = state.topics().get(topic).ok_or(CompactionOutcome::Refused)?;
         let log = state.topics().get(topic.compacted_log());
-        let lacks_copies = log.is_some_and(|log| replicated(log.id).max(log.earliest_id) < log.next_id);
-        let mut replicated_below = replicated(topic);
+        let lacks_copies =
+            log.is_some_and(|log| self.replicated_below(log.id).max(log.earliest_id) < log.next_id);
+        let mut replicated_below = self.replicated_below(topic);
         match step {
             CompactionStep::Begin { store, below_max } => {
                 replicated_below =
@@ -486,6 +485,12 @@ impl Leader {
             }
         }
         Ok(Entry::Compact(CompactEntry { map_version, time, topic, replicated_below, step }))
+    }
+
+    /// Returns the ID below which every datacenter that is not lost can read the messages of `topic`.
+    fn replicated_below(&self, topic: TopicId) -> MessageId {
+        let readable = |store| self.sessions.topic(store, topic).map(|progress| progress.readable_end);
+        self.replicas.reached_by_every_datacenter(topic.bucket(), readable)
     }
 
     /// Returns a proposal that only commits the timestamps `time`, or `None` if the group's last timestamps are recent

@@ -2,6 +2,9 @@
 //!
 //! The skipped IDs belong to a log that is closed before its first record, and are marked as aborted. A partition's IDs and
 //! the stores' indexes thus stay consecutive.
+//!
+//! A partition also skips the serials of its archive. Otherwise the objects that only the lost datacenters have committed would
+//! look like uploads in progress, and no store would delete them.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +15,13 @@ use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::recovery::{RecoveryNumber, SKIPPED_IDS, SKIPPED_TOPICS};
 use trunkline_types::{NodeId, Sequence, TopicId};
 
+use super::archive;
 use super::event::{OrderEvent, OrderedRun};
 use super::logs::LogTable;
 use super::topics::{Topic, TopicTable};
 use crate::limits::ASSIGNMENT_RUNS_MAX;
 
-/// The number of partitions that skip their IDs in one Raft entry. Each has four events.
+/// The number of partitions that skip their IDs in one Raft entry. Each has at most five events.
 const STEP_PARTITIONS_MAX: usize = ASSIGNMENT_RUNS_MAX / 4;
 
 /// The replicated state of the group's latest recovery.
@@ -40,6 +44,9 @@ pub(super) struct Recovery {
     /// The number of IDs that each partition skips. It covers the recoveries that only the lost datacenters have applied.
     #[n(5)]
     ids: u64,
+    /// Whether partitions skip serials too.
+    #[n(6)]
+    has_archive: bool,
 }
 
 /// The parts of the group's state that skipping IDs changes.
@@ -77,13 +84,20 @@ impl Recovery {
     }
 
     /// Starts the recovery `number`, unless it has started already.
-    pub(super) fn start(&mut self, number: RecoveryNumber, lost_stores: &[NodeId], tables: &mut Tables<'_>) {
+    pub(super) fn start(
+        &mut self,
+        number: RecoveryNumber,
+        lost_stores: &[NodeId],
+        has_archive: bool,
+        tables: &mut Tables<'_>,
+    ) {
         if number <= self.number || number > RecoveryNumber::MAX {
             return;
         }
         let recoveries = u64::from(number.0 - self.number.0);
         self.ids = recoveries * SKIPPED_IDS + if self.is_pending() { self.ids } else { 0 };
         self.number = number;
+        self.has_archive = has_archive;
         self.last_topic = tables.topics.counter();
         self.last_log = tables.logs.last_number();
         self.pending_from = Some(TopicId(0));
@@ -101,7 +115,7 @@ impl Recovery {
             partitions.map(|partition| partition.id).take(STEP_PARTITIONS_MAX + 1).collect();
         self.pending_from = if ids.len() > STEP_PARTITIONS_MAX { ids.pop() } else { None };
         for id in ids {
-            skip_ids(id, self.ids, tables);
+            self.skip(id, self.ids, tables);
         }
     }
 
@@ -109,15 +123,23 @@ impl Recovery {
     /// recovery. The lost datacenters may have done the same, and assigned IDs afterward.
     pub(super) fn partition_opened(&self, id: TopicId, tables: &mut Tables<'_>) {
         if tables.topics.get(id).is_some_and(|partition| self.must_skip(tables.topics, partition)) {
-            skip_ids(id, self.number.skipped_ids(), tables);
+            self.skip(id, self.number.skipped_ids(), tables);
         }
     }
 
-    /// The IDs of a hidden topic are internal, and those of a restore are given by the backup.
+    /// The IDs of a hidden topic are internal, and it has no archive.
     fn must_skip(&self, topics: &TopicTable, partition: &Topic) -> bool {
-        !partition.id.is_hidden()
-            && topics.counter_of(partition.id) <= self.last_topic
-            && !is_restoring(partition)
+        !partition.id.is_hidden() && topics.counter_of(partition.id) <= self.last_topic
+    }
+
+    /// Skips the serials of a partition, and `ids` of its IDs. A restore keeps its IDs, because the backup gives them.
+    fn skip(&self, id: TopicId, ids: u64, tables: &mut Tables<'_>) {
+        if self.has_archive {
+            archive::skip_serials(tables.topics, id, self.number.first_version(), tables.events);
+        }
+        if !tables.topics.get(id).is_some_and(is_restoring) {
+            skip_ids(id, ids, tables);
+        }
     }
 }
 

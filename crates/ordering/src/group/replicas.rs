@@ -34,6 +34,8 @@ pub struct Replicas {
     switching: BTreeSet<Bucket>,
     /// The cutover that the map requires.
     cutover: Cutover,
+    /// Whether each datacenter has a location for archived messages.
+    has_locations: bool,
 }
 
 /// A value that grows as a store makes progress: a sequence, a message ID or a Raft index. Its default is 0.
@@ -82,6 +84,23 @@ impl Replicas {
     #[must_use]
     pub fn with_cutover(self, cutover: Cutover) -> Self {
         Self { cutover, ..self }
+    }
+
+    /// Sets whether each datacenter has a location for archived messages, and the feature version allows their use.
+    #[must_use]
+    pub fn with_locations(self, has_locations: bool) -> Self {
+        Self { has_locations, ..self }
+    }
+
+    /// Returns whether the cluster archives messages.
+    pub(super) fn has_locations(&self) -> bool {
+        self.has_locations
+    }
+
+    /// Returns whether an upload goes to the locations of two datacenters. If there is only one datacenter, one is enough.
+    pub(super) fn has_enough_locations(&self) -> bool {
+        let surviving = self.datacenters.saturating_sub(self.lost.len());
+        self.has_locations && surviving >= self.datacenters.min(2)
     }
 
     /// Returns the cutover that the map requires. Its version is 0 if there is none.

@@ -100,6 +100,7 @@ impl Snapshot<'_> {
         let mut compactions = self.topics.iter().filter_map(|topic| topic.compaction.as_deref());
         let checks = [
             ("compaction", compactions.all(CompactionState::is_in_range)),
+            ("archive", self.topics.iter().all(|topic| topic.archive().next_serial <= PEER_NUMBER_MAX)),
             ("releases", releases.all(|releases| highest_counter(releases) <= PEER_NUMBER_MAX)),
             ("history.index", self.history.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
             ("logs.number", open.iter().all(|log| log.number <= *last_number)),

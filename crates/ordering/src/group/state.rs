@@ -13,10 +13,11 @@ use trunkline_types::{
     hash64,
 };
 
+use super::archive;
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
 use super::commit_time::EntryTime;
 use super::compaction;
-use super::entry::{ApplyResult, CompactEntry, CompactionOutcome, Cutover, Entry, Trim};
+use super::entry::{ApplyResult, CompactEntry, CompactionOutcome, Cutover, Entry, Trim, Upload};
 use super::event::{OrderEvent, OrderedRun};
 use super::expiry::{Expiry, Generations};
 use super::history::{DiscardTracker, EventHistory, HistoryRead};
@@ -279,6 +280,7 @@ impl GroupState {
             | Entry::CutLogs { map_version, .. }
             | Entry::ForgetProducers { map_version, .. }
             | Entry::Trim(Trim { map_version, .. })
+            | Entry::Archive(Upload { map_version, .. })
                 if *map_version < self.cutover_version() =>
             {
                 ApplyResult::Changed(0)
@@ -324,6 +326,7 @@ impl GroupState {
                 ApplyResult::Changed(self.topics.request_trim(*topic, *below).into())
             }
             Entry::Compact(entry) => ApplyResult::Compaction(self.compact(index, entry, &mut events)),
+            Entry::Archive(upload) => ApplyResult::Changed(self.archive(upload, &mut events).into()),
             Entry::PreferLeader { datacenter } => {
                 let previous = std::mem::replace(&mut self.preferred, datacenter.clone());
                 ApplyResult::Changed((previous != *datacenter).into())
@@ -335,9 +338,10 @@ impl GroupState {
             Entry::AdvanceTransactionAt { advance, commit_ms } => {
                 self.advance_transaction_at(advance, *commit_ms, &mut events)
             }
-            Entry::Recover { number, lost_stores } => {
-                self.recover(&mut events, |recovery, tables| recovery.start(*number, lost_stores, tables))
-            }
+            Entry::Recover { number, lost_stores, has_archive } => self
+                .recover(&mut events, |recovery, tables| {
+                    recovery.start(*number, lost_stores, *has_archive, tables)
+                }),
             Entry::ContinueRecovery => self.recover(&mut events, Recovery::step),
             Entry::CutLogs { logs, .. } => self.cut_logs(logs, &mut events),
         };
@@ -451,6 +455,11 @@ impl GroupState {
         }
         self.time = self.time.advanced_to(entry.time);
         compaction::apply(&mut self.topics, index, entry, self.time.retention_ms, events)
+    }
+
+    /// Returns whether the upload has taken effect. During a recovery, the lost datacenters may have used its serial.
+    fn archive(&mut self, upload: &Upload, events: &mut Vec<OrderEvent>) -> bool {
+        !self.recovery.is_pending() && archive::apply(&mut self.topics, &self.transactions, upload, events)
     }
 
     /// Closes the logs of drained stores, ends all incarnations of retired stores, and records the cutover.

@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
+use trunkline_types::archive::ArchiveState;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{PEER_NUMBER_MAX, TOPICS_PER_GROUP_MAX};
 use trunkline_types::releases::Releases;
@@ -38,7 +39,8 @@ pub struct Topic {
     /// proposed under an earlier value are rejected. That of partition 0 advances with a change of any partition.
     #[n(5)]
     pub config_index: u64,
-    /// The first ID that is neither expired nor compacted. Readers start at [`Self::first_readable_id`].
+    /// The first ID of the partition's own log. Lower ones are expired, compacted or archived. Readers
+    /// start at [`Self::first_readable_id`].
     #[n(6)]
     pub earliest_id: MessageId,
     /// The retention time at which IDs were last assigned, in milliseconds.
@@ -59,6 +61,9 @@ pub struct Topic {
     /// Set exactly if the partition has a compacted log.
     #[n(12)]
     pub(super) compaction: Option<Box<CompactionState>>,
+    /// Set once the partition has used up a serial of its archive.
+    #[n(13)]
+    pub(super) archive: Option<Box<ArchiveState>>,
 }
 
 impl Topic {
@@ -77,6 +82,7 @@ impl Topic {
             releases: None,
             last_writer: LastWriter::default(),
             compaction: None,
+            archive: None,
         }
     }
 
@@ -85,9 +91,15 @@ impl Topic {
         self.compaction.as_ref()?.current
     }
 
-    /// Returns the first ID that has not expired. Compaction may have removed its message.
+    /// Returns the state of the partition's archive.
+    pub fn archive(&self) -> ArchiveState {
+        self.archive.as_deref().copied().unwrap_or_default()
+    }
+
+    /// Returns the first ID that has not expired. Its message may be archived, or compaction may have removed it.
     pub fn first_readable_id(&self) -> MessageId {
-        self.compacted().map_or(self.earliest_id, |compacted| compacted.earliest)
+        let compacted = self.compacted().map(|compacted| compacted.earliest);
+        compacted.or(self.archive().first()).unwrap_or(self.earliest_id)
     }
 
     /// Returns an ID below which all messages are at least `age_ms` milliseconds old. `retention_ms` is the current

@@ -35,6 +35,7 @@ pub(crate) fn replicas(map: &ClusterMap, layout: GroupLayout) -> Replicas {
     let lost = map.datacenters.iter().enumerate().filter(|(_, datacenter)| datacenter.lost);
     Replicas::new(map.datacenters.len(), replicas)
         .with_lost_datacenters(lost.map(|(index, _)| index).collect())
+        .with_locations(!map.archive.is_empty() && map.features.allows_version_2())
         .with_switching_buckets(switching.collect())
         .with_cutover(cutover(map, &others))
         .with_other_holders(others)

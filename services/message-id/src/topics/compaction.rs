@@ -1,9 +1,6 @@
 //! Serves the steps of the compactions that stores write.
 
-use std::collections::BTreeMap;
-
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use trunkline_ordering::group::{
     ApplyResult, CompactionBounds, CompactionOutcome, CompactionStep, WrittenCopies,
 };
@@ -13,19 +10,18 @@ use trunkline_wire::internal::{CompactRequest, CompactResponse, CompactionPlan};
 
 use crate::error::{GroupError, InvalidField};
 use crate::groups::member::Member;
-use crate::leader::CompactionQuery;
+use crate::leader::queries::LeaderQueries;
 use crate::voter::Voter;
 
 /// Serves the `Compact` requests for this node's ordering groups.
 pub(crate) struct CompactionServer {
     voter: Voter,
-    /// The queue of each group's leader driver, by group number.
-    drivers: BTreeMap<u16, mpsc::Sender<CompactionQuery>>,
+    leaders: LeaderQueries,
 }
 
 impl CompactionServer {
-    pub(crate) fn new(voter: Voter, drivers: BTreeMap<u16, mpsc::Sender<CompactionQuery>>) -> Self {
-        Self { voter, drivers }
+    pub(crate) fn new(voter: Voter, leaders: LeaderQueries) -> Self {
+        Self { voter, leaders }
     }
 
     /// Answers a plan from this voter's state, or commits a step. A voter that is not the leader only names the leader.
@@ -91,13 +87,13 @@ impl CompactionServer {
         }
         // A new leader may not have applied the compaction's records, and would then refuse to finish it.
         member.confirm(deadline).await?;
-        let (reply, decision) = oneshot::channel();
-        // If the queue is full, this drops `reply`.
-        let _ = self.drivers[&member.number()].try_send(CompactionQuery { topic, step, reply });
-        let entry = match timeout_at(deadline, decision).await {
-            Ok(Ok(Ok(entry))) => entry,
-            Ok(Ok(Err(outcome))) => return Ok(outcome),
-            Ok(Err(_)) | Err(_) => return Ok(CompactionOutcome::Waiting),
+        let decision = self.leaders.run(member, deadline, move |view| {
+            view.leader.compaction_entry(view.state, view.map_version, view.time, topic, step)
+        });
+        let entry = match decision.await {
+            Some(Ok(entry)) => entry,
+            Some(Err(outcome)) => return Ok(outcome),
+            None => return Ok(CompactionOutcome::Waiting),
         };
         match member.commit(&entry, deadline).await?.1 {
             ApplyResult::Compaction(outcome) => Ok(outcome),

@@ -1,5 +1,6 @@
 //! Tests of the leader together with a state that applies its proposals.
 
+mod archive;
 mod closing;
 mod compaction;
 mod cutover;

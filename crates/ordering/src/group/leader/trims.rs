@@ -187,6 +187,7 @@ fn excess_below(topic: &Topic, replicas: &Replicas, sessions: &Sessions) -> Mess
         (progress.bytes_limit == topic.retention.bytes).then_some(progress.excess_below)
     };
     let below = replicas.reached_by_every_datacenter(topic.id.bucket(), excess_below);
-    // Stores measure only the messages that are not compacted. The others expire if those alone exceed the limit.
-    if below > topic.earliest_id { below } else { MessageId::FIRST }
+    // Stores measure archived messages, but not compacted ones. The latter expire if the newer ones alone exceed the limit.
+    let measured_from = topic.archive().first().unwrap_or(topic.earliest_id);
+    if below > measured_from { below } else { MessageId::FIRST }
 }

@@ -5,7 +5,11 @@ use trunkline_types::recovery::{RecoveryNumber, SKIPPED_IDS};
 use super::*;
 
 fn recover(group: &mut Group, number: u32) {
-    group.apply(&Entry::Recover { number: RecoveryNumber(number), lost_stores: Vec::new() });
+    group.apply(&Entry::Recover {
+        number: RecoveryNumber(number),
+        lost_stores: Vec::new(),
+        has_archive: false,
+    });
     assert_eq!(GroupState::restore(LAYOUT, &group.state.snapshot()).as_ref(), Ok(&group.state));
 }
 

@@ -161,7 +161,7 @@ fn transaction_that_no_coordinator_knows_after_a_recovery_is_aborted() {
     let mut group = Group::new();
     advance(&mut group, 10, 0, 0);
     write(&mut group, 10, 1);
-    group.apply(&Entry::Recover { number: RecoveryNumber(1), lost_stores: Vec::new() });
+    group.apply(&Entry::Recover { number: RecoveryNumber(1), lost_stores: Vec::new(), has_archive: false });
     let index = group.state.recovery().first_transaction_index();
     let advance = group.state.transactions().abort_older(index).expect("the transaction has a record");
     group.apply(&Entry::AdvanceTransaction(advance));
