@@ -15,6 +15,7 @@ use trunkline_tls::rustls::pki_types::pem::PemObject as _;
 use trunkline_tls::{Identity, PeerCertificate};
 use trunkline_types::access::{PrincipalName, Revocation};
 
+use crate::archive_keys;
 use crate::args::AdminConnection;
 use crate::confirm::Confirm;
 use crate::context::Context;
@@ -41,7 +42,7 @@ pub struct Certs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a CA, a certificate for each role, a token signing key and the first administrator's token
+    /// Create a CA, a certificate for each role, a token signing key, an archive key and the first administrator's token
     Init {
         /// The name of the cluster, as in the nodes' configuration; must be a DNS label
         #[arg(long, value_name = "NAME", default_value = "trunkline")]
@@ -90,6 +91,8 @@ enum Command {
         #[command(flatten)]
         lifetime: Lifetime,
     },
+    /// Add a key to archive.key, which encrypts archived messages. Creates the file if it is missing
+    AddArchiveKey,
     /// List the certificates with their expiry times, and the progress of rotations
     Show,
 }
@@ -177,6 +180,7 @@ impl Certs {
                     return Ok(context.out.print_json(line)?);
                 }
                 Directory::init(&path, &cluster, &hosts.host, lifetime.ttl)?;
+                archive_keys::create_if_missing(&path)?;
                 let text = describe_init(&path, &cluster);
                 (path, text)
             }
@@ -214,6 +218,10 @@ impl Certs {
                 let directory = self.location.open(context.out.target())?;
                 (directory.path().to_owned(), rotate_ca(&directory, step.into(), lifetime.ttl)?)
             }
+            Command::AddArchiveKey => {
+                let directory = self.location.open(context.out.target())?;
+                (directory.path().to_owned(), describe_archive_keys(archive_keys::add(directory.path())?))
+            }
             Command::Show => {
                 let contents = Contents::read(&self.location.open(context.out.target())?)?;
                 return Ok(context.out.print(&contents, Contents::write_text)?);
@@ -242,7 +250,20 @@ fn describe_init(path: &Path, cluster: &str) -> String {
          operator/    for `trunkline cluster init`\n  \
          edge/        for the edge proxy\n  \
          private/     signs certificates and tokens; back it up, and do not copy it to any node\n\
+         Also back up message-store/archive.key, without which archived messages are lost.\n\
          Next: Copy each subdirectory to its processes, and set tls.ca, tls.cert, tls.key and auth.jwks-file."
+    )
+}
+
+fn describe_archive_keys(count: usize) -> String {
+    let next = match count {
+        1 => "Then set archive.key-file on every store.",
+        _ => "Keep the old keys until all objects that exist now have expired.",
+    };
+    format!(
+        "archive.key in message-store/ and all/ now has {}. Back it up, because archived messages are lost without it.\n\
+         Next: {DISTRIBUTE}\n{next}",
+        crate::output::count(count as u64, "key")
     )
 }
 

@@ -1,10 +1,12 @@
 //! The map file, which lists a cluster's nodes. `trunkline cluster init`, `add` and `apply` read it, and `trunkline dev`
 //! generates one in memory.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use trunkline_api::admin_v1::{DesiredCluster, DesiredDatacenter, NodeReference};
+use trunkline_types::archive::ArchiveLocation;
 use trunkline_types::limits::{ORDERING_GROUPS_DEFAULT, POSITION_GROUPS_DEFAULT};
 use trunkline_types::map::InvalidMap;
 use trunkline_types::{
@@ -46,6 +48,10 @@ pub struct MapFile {
     pub datacenters: Vec<Datacenter>,
     /// The stateful nodes of all datacenters.
     pub nodes: Vec<NodeEntry>,
+    /// The archive location of each datacenter, by its name: a URL or a directory. Only `trunkline cluster init` uses it, and
+    /// `trunkline archive set` changes the locations later. By default, nothing is archived.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub archive: BTreeMap<DatacenterName, String>,
 }
 
 /// A node as listed in the map file.
@@ -86,6 +92,13 @@ impl MapFile {
         let invalid = |why: &dyn std::fmt::Display| Failure::Usage(format!("{}: {why}", path.display()));
         let text = trunkline_text::read_to_string(path).map_err(|error| invalid(&error))?;
         let file: Self = toml::from_str(&text).map_err(|error| invalid(&first_line(&error)))?;
+        for (name, url) in &file.archive {
+            let problem = |why: &dyn std::fmt::Display| invalid(&format!("archive.{name}: {why}"));
+            trunkline_objects::check_archive_location(url).map_err(|error| problem(&error))?;
+            if !file.datacenters.iter().any(|datacenter| datacenter.name == *name) {
+                return Err(problem(&"the file has no such datacenter"));
+            }
+        }
         file.validate().map_err(|error| invalid(&error))?;
         Ok(file)
     }
@@ -126,6 +139,11 @@ impl MapFile {
             ordering_groups: self.ordering_groups.unwrap_or(ORDERING_GROUPS_DEFAULT),
             position_groups: self.position_groups.unwrap_or(POSITION_GROUPS_DEFAULT),
             store_workers: self.store_workers.filter(|workers| *workers != 1),
+            archive: self
+                .archive
+                .iter()
+                .map(|(name, url)| (name.clone(), ArchiveLocation::new(url)))
+                .collect(),
             ..ClusterMap::default()
         };
         let id_bytes: Vec<u8> = map.nodes.iter().flat_map(|node| node.id.0.to_be_bytes()).collect();
@@ -203,6 +221,12 @@ mod tests {
     }
 
     #[test]
+    fn first_map_has_the_locations_of_the_file() {
+        let file = read(&format!("{ONE}\narchive.nyc = 's3://a?region=b'")).expect("valid");
+        assert_eq!(file.map(&[]).archive, [("nyc".into(), ArchiveLocation::new("s3://a?region=b"))].into());
+    }
+
+    #[test]
     fn invalid_file_gives_one_line_error() {
         for (change, expected) in [
             (("name = \"one\"", "names = \"one\""), "unknown field `names`"),
@@ -215,6 +239,8 @@ mod tests {
                 "\"x\"",
             ),
             (("replicas-per-datacenter = 1", "replicas-per-datacenter = 0"), "replicas-per-datacenter"),
+            (("nodes =", "archive.nyc = 's3:/a'\nnodes ="), "archive.nyc: a relative directory"),
+            (("nodes =", "archive.sea = 's3://a'\nnodes ="), "archive.sea: the file has no such datacenter"),
         ] {
             let error = read(&ONE.replace(change.0, change.1)).expect_err("refused").to_string();
             assert!(error.contains("map.toml") && error.contains(expected), "{error}");

@@ -1,6 +1,7 @@
 //! `trunkline dev`: three datacenters in one process on loopback ports, with real gRPC, disks and consensus,
 //! and simulated WAN latency.
 
+mod archive;
 mod embedded;
 mod layout;
 mod welcome;
@@ -19,6 +20,7 @@ use trunkline_auth::issue::Directory;
 use trunkline_auth::{IssuerOptions, WebhookKeys};
 use trunkline_cli::Printer;
 use trunkline_cluster::OsProcess;
+use trunkline_ports::objects::ArchivePorts;
 use trunkline_rpc::DataAccessLog;
 use trunkline_storage::SharedMemory;
 use trunkline_telemetry::{Guard, LogFormat, RELOAD_TARGET, Tracer};
@@ -27,7 +29,9 @@ use trunkline_transport::{AuditLog, InProcessTransport};
 use trunkline_types::{ByteSize, DatacenterName, Role};
 
 use self::embedded::EmbeddedNodes;
-use self::layout::{CLUSTER, LAST_PORT_OFFSET, Layout, USUAL_KAFKA_PORT, WanLatency, kafka_ports_are_free};
+use self::layout::{
+    CLUSTER, DATACENTERS, LAST_PORT_OFFSET, Layout, USUAL_KAFKA_PORT, WanLatency, kafka_ports_are_free,
+};
 use self::welcome::Welcome;
 use crate::environment::Environment;
 use crate::environment::metrics::Metrics;
@@ -50,6 +54,8 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RECENT_RECORDS_BYTES: ByteSize = ByteSize::mib(128);
 /// Size of that cache with `--small-caches`.
 const SMALL_RECENT_RECORDS_BYTES: ByteSize = ByteSize::mib(8);
+/// The memory of each store for reads of archived messages.
+const ARCHIVE_CACHE_BYTES: ByteSize = ByteSize::mib(64);
 const SMALL_BLOCK_CACHE: ByteSize = ByteSize::mib(8);
 
 /// The modules whose INFO lines are shown. All others log only warnings, to keep the terminal readable.
@@ -65,6 +71,8 @@ const EXAMPLES: &str = "Examples:
   trunkline dev --voters-per-datacenter 3
   # with webhooks to this machine
   trunkline dev --allow-webhooks
+  # with old messages in an object store
+  trunkline dev --archive 's3://bucket/dev?endpoint=http://127.0.0.1:8333' --archive-credentials s3.toml
   # a second cluster on the same machine
   trunkline dev --base-port 8100 --data /tmp/trunkline-second";
 
@@ -128,6 +136,16 @@ pub struct Dev {
     /// this machine's loopback interface. Writes the signing key `webhook.key` to the data directory.
     #[arg(long, value_name = "NETWORK", num_args = 0.., value_delimiter = ',', default_missing_value = "loopback")]
     allow_webhooks: Vec<String>,
+    /// The location to which a new cluster moves old messages: a URL, a directory relative to --data, or `none`. With a name, it
+    /// is for that datacenter alone. Can be repeated. Default: ./archive. The key is `archive.key` in the data directory.
+    #[arg(long, value_name = "[DATACENTER=]URL")]
+    archive: Vec<String>,
+    /// Sets `archive.credentials-file`.
+    #[arg(long, value_name = "FILE")]
+    archive_credentials: Option<PathBuf>,
+    /// Change a tuning setting of all nodes, such as message-store.archive.object-bytes=1MiB. Can be repeated.
+    #[arg(long, value_name = "SECTION.KEY=VALUE")]
+    set: Vec<String>,
     /// Use small caches and direct I/O, to simulate data that is far larger than memory. For benchmarks.
     #[arg(long, hide = true)]
     small_caches: bool,
@@ -149,25 +167,7 @@ impl Dev {
     /// Fails if a flag is invalid or a node cannot start.
     pub async fn run(self, out: &mut Printer, json_logs: bool) -> anyhow::Result<()> {
         let (hangups, had_terminal) = (hangups(), has_terminal());
-        let layout = Layout {
-            base_port: self.base_port.unwrap_or(BASE_PORT),
-            kafka_port: Some(USUAL_KAFKA_PORT)
-                .filter(|port| self.base_port.is_none() && kafka_ports_are_free(*port)),
-            data: self.data,
-            latency: self.wan,
-            voters_per_datacenter: self.voters_per_datacenter,
-            store_workers: self.store_workers,
-            has_probes: self.probe,
-            has_console: !self.no_console,
-            console_client_id: self.console_client_id,
-        };
-        if !layout.ports_fit() {
-            return Err(StartupError::new(format!(
-                "--base-port {}: too high; the next {LAST_PORT_OFFSET} ports must also be valid",
-                layout.base_port
-            ))
-            .into());
-        }
+        let layout = self.layout()?;
         let certs = self.secure.then(|| DevCerts::prepare(&layout, self.issuer)).transpose()?;
         let telemetry = trunkline_telemetry::Options {
             log_filter: format!("{},{INFO_TARGETS}", trunkline_telemetry::options::WARNINGS_FILTER),
@@ -199,12 +199,15 @@ impl Dev {
         options.kafka.admin = Vec::from_iter(admins).join(",");
         options.kafka.admin_ca.clone_from(&options.probe.ca);
         options.probe.token_file = certs.as_ref().map(|certs| certs.probe_file("token"));
+        let options = crate::serve::override_options(options, &self.set)?;
+        let archive = archive::prepare(&layout.data, self.archive_credentials)?;
+        let archive = archive.load(&layout.data, &options.storage)?;
         let token = certs.is_some().then(|| layout.data.join("admin.token"));
         let threads = start_threads(self.threads, &layout)?;
         let cluster = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            cluster = Cluster::start(layout, certs, options, &threads, logging.tracer()) => cluster?,
+            cluster = Cluster::start(layout, certs, options, archive, &threads, logging.tracer()) => cluster?,
         };
         let outcome = tokio::select! {
             biased;
@@ -220,6 +223,30 @@ impl Dev {
         outcome?;
         tracing::info!("stopped");
         Ok(())
+    }
+
+    fn layout(&self) -> Result<Layout, StartupError> {
+        let layout = Layout {
+            base_port: self.base_port.unwrap_or(BASE_PORT),
+            kafka_port: Some(USUAL_KAFKA_PORT)
+                .filter(|port| self.base_port.is_none() && kafka_ports_are_free(*port)),
+            data: self.data.clone(),
+            latency: self.wan,
+            voters_per_datacenter: self.voters_per_datacenter,
+            store_workers: self.store_workers,
+            has_probes: self.probe,
+            has_console: !self.no_console,
+            console_client_id: self.console_client_id.clone(),
+            archive: archive::locations(&self.archive, &DATACENTERS.map(DatacenterName::from))?,
+            has_archive_flags: !self.archive.is_empty(),
+        };
+        if !layout.ports_fit() {
+            return Err(StartupError::new(format!(
+                "--base-port {}: too high; the next {LAST_PORT_OFFSET} ports must also be valid",
+                layout.base_port
+            )));
+        }
+        Ok(layout)
     }
 }
 
@@ -248,6 +275,7 @@ async fn terminal_closed(mut hangups: Signal, had_terminal: bool, logging: &Guar
 fn options(small_caches: bool, record_cache_bytes: ByteSize) -> Options {
     let mut options = Options { storage: trunkline_storage::Options::small(), ..Options::default() };
     options.message_store.record_cache_bytes = record_cache_bytes.max(RECENT_RECORDS_BYTES);
+    options.message_store.archive.cache_bytes = ARCHIVE_CACHE_BYTES;
     if small_caches {
         options.message_store.record_cache_bytes = SMALL_RECENT_RECORDS_BYTES;
         options.storage.block_cache = SMALL_BLOCK_CACHE;
@@ -287,6 +315,7 @@ impl Cluster {
         layout: Layout,
         certs: Option<DevCerts>,
         options: Options,
+        archive: ArchivePorts,
         threads: &Threads,
         tracer: Tracer,
     ) -> Result<Self, StartupError> {
@@ -296,6 +325,7 @@ impl Cluster {
             memory: SharedMemory::new(&options.storage),
             probe_credentials: options.probe.credentials(None),
             webhooks: WebhookFiles::load(&options.pop, CLUSTER)?,
+            archive: Some(archive),
             batching: trunkline_ports::Batching::new(options.batching.interval),
             load: trunkline_ports::Load::new(options.overload.queue_delay),
             options: Arc::new(options),

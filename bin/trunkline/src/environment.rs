@@ -1,5 +1,6 @@
 //! The settings from which a node is started: its own, and those that it shares with its process.
 
+pub mod archive;
 pub(crate) mod metrics;
 pub(crate) mod pressure;
 pub mod security;
@@ -15,6 +16,7 @@ use tokio::sync::Notify;
 use trunkline_admin::NodeInfo;
 use trunkline_cluster::OsProcess;
 use trunkline_node::RoundTrips;
+use trunkline_ports::objects::ArchivePorts;
 use trunkline_ports::{Batching, Load};
 use trunkline_rpc::{DataAccessLog, Network, Process, Traces};
 use trunkline_storage::SharedMemory;
@@ -92,6 +94,8 @@ pub(crate) struct Environment {
     pub(crate) security: Option<Arc<ProcessSecurity>>,
     /// `None` if the process sends no webhooks.
     pub(crate) webhooks: Option<WebhookFiles>,
+    /// `None` if the process runs no store.
+    pub(crate) archive: Option<ArchivePorts>,
     /// The setting `console.hosts`.
     pub(crate) hosts: Arc<[String]>,
     /// The credentials with which a probe calls the client listeners.

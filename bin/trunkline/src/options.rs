@@ -9,7 +9,7 @@ use trunkline_types::{ByteSize, ByteSizeExt as _};
 
 /// The tuning sections of the configuration file: one for each service, such as `[push]`, and one for each
 /// component that the services share, such as `[storage]`.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
     /// The `[push]` section.

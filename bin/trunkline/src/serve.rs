@@ -20,6 +20,7 @@ use trunkline_telemetry::Tracer;
 use trunkline_transport::{AuditLog, InProcessTransport, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
 
+pub(crate) use self::config::override_options;
 use self::config::serves_clients;
 pub use self::config::{Config, Setting, Sources};
 pub(crate) use self::inspect::Inspect;
@@ -173,6 +174,7 @@ impl Server {
             audit_interval: config.telemetry.audit_interval,
             security: config.load_security(roles, Some(&key_cache))?.map(Arc::new),
             webhooks: config.load_webhooks(roles)?,
+            archive: config.load_archive(roles)?,
             hosts: config.console.hosts.as_slice().into(),
             probe_credentials: config.probe_credentials(),
         };

@@ -76,7 +76,7 @@ fn parse(file: &File) -> Result<Tables, FileError> {
     // The parser's own message quotes the line.
     let entries: Table = text.parse().map_err(|error: toml::de::Error| {
         let start = error.span().map_or(0, |span| span.start);
-        let line = 1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count();
+        let line = trunkline_text::LineIndex::new(&text).line_at(start);
         file.error(format!("is not valid TOML in line {line}; write NAME = \"value\", once for each name"))
     })?;
     let (mut top, mut named) = (Table::new(), BTreeMap::new());

@@ -99,6 +99,14 @@ fn describe(deployment: &Deployment, changes: &Changes, directory: &Path) -> Str
     // Containers initialize the cluster themselves.
     let init = matches!(deployment.platform(), Platform::Systemd | Platform::Manual)
         .then(|| format!("trunkline cluster init --map {map} --profile {profile}"));
+    let locations =
+        deployment.locations().map(|(name, url)| format!("{name}={}", shell_word(Path::new(url))));
+    let set_locations =
+        format!("trunkline archive set {} --profile {profile}", Vec::from_iter(locations).join(" "));
+    if changes.locations_changed {
+        let comment = "# If the cluster is already initialized, once its stores run with these files:";
+        steps.extend([comment.to_owned(), set_locations]);
+    }
     let apply = format!("trunkline cluster apply --map {map} --profile {profile}");
     if changes.is_first_run {
         text += &format!("\nKeep {} secret, and back it up.", path("certs"));
@@ -117,6 +125,12 @@ fn describe(deployment: &Deployment, changes: &Changes, directory: &Path) -> Str
         ]);
     } else if changes.map_changed {
         steps.extend(["# If the cluster is already initialized:".to_owned(), apply]);
+    }
+    if changes.is_archive_key_new && !changes.is_first_run {
+        text += &format!(
+            "\nBack up {} again, because archived messages are lost without its new key.",
+            path("certs")
+        );
     }
     for machine in &changes.reduced_machines {
         steps.push(format!(
@@ -158,5 +172,20 @@ mod tests {
         assert_eq!(generate(4096, ""), [true, false, false]);
         assert_eq!(generate(8192, ""), [true, false, true]);
         assert_eq!(generate(8192, "stores.b = '10.0.0.2'"), [false, true, false]);
+    }
+
+    #[test]
+    fn new_locations_come_with_the_command_that_sets_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, out) = (directory.path().join("cluster.toml"), directory.path().join("prod"));
+        let generate = |url: &str| {
+            let datacenter = "[[datacenters]]\nname = 'a'\nmachine = '10.0.0.1'";
+            fs::write(&file, format!("name = 'prod'\narchive = '{url}'\n{datacenter}")).unwrap();
+            let deployment = Deployment::read(&file, |_, _| Ok(())).unwrap();
+            describe(&deployment, &deployment.write(&out).unwrap(), &out)
+        };
+        assert!(!generate("../archive").contains("archive set"), "`cluster init` sets them");
+        assert!(generate("s3://b?region=c").contains("trunkline archive set a='s3://b?region=c' --profile"));
+        assert!(!generate("s3://b?region=c").contains("archive set"));
     }
 }

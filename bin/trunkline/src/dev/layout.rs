@@ -17,7 +17,7 @@ use crate::environment::NodeSpec;
 use crate::startup_error::StartupError;
 
 pub(super) const CLUSTER: &str = "dev";
-const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
+pub(super) const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 /// Measured round-trip times between New York, Kansas City and Seattle.
 const ROUND_TRIPS_MS: [(&str, &str, u32); 3] = [("nyc", "mci", 33), ("nyc", "sea", 70), ("mci", "sea", 72)];
 /// Distance between the base ports of consecutive datacenters.
@@ -111,6 +111,10 @@ pub(super) struct Layout {
     pub(super) has_console: bool,
     /// The setting `console.sso-client-id`.
     pub(super) console_client_id: Option<String>,
+    /// The archive locations of a new cluster.
+    pub(super) archive: BTreeMap<DatacenterName, String>,
+    /// Whether the user has chosen them. Existing data must then have the same.
+    pub(super) has_archive_flags: bool,
 }
 
 impl Layout {
@@ -223,6 +227,19 @@ impl Layout {
                 )));
             }
         }
+        let differs = |(name, url): (&DatacenterName, &String)| {
+            map.datacenter(name).is_some() && map.archive.get(name).is_none_or(|actual| actual.url != *url)
+        };
+        if self.has_archive_flags && self.archive.iter().any(differs) {
+            return Err(StartupError::new(format!(
+                "the data in {data} has other archive locations: omit --archive, and use `trunkline archive set`"
+            )));
+        }
+        if self.has_archive_flags && self.archive.is_empty() && !map.archive.is_empty() {
+            return Err(StartupError::new(format!(
+                "the data in {data} has archive locations: use another --data"
+            )));
+        }
         let is_listed = |voter: &(Role, &str, u16)| {
             let plan = self.plan(&DATACENTERS[0].into(), *voter);
             map.nodes.iter().any(|node| node.address == plan.advertise)
@@ -266,6 +283,7 @@ impl Layout {
                     address: plan.advertise,
                 })
                 .collect(),
+            archive: self.archive.clone(),
         }
     }
 
@@ -324,6 +342,8 @@ mod tests {
             has_probes: false,
             has_console: true,
             console_client_id: None,
+            archive: BTreeMap::new(),
+            has_archive_flags: false,
         }
     }
 
@@ -382,6 +402,22 @@ mod tests {
                 error.contains(&format!("--voters-per-datacenter {}:", made.voters_per_datacenter)),
                 "{error}"
             );
+        }
+    }
+
+    #[test]
+    fn only_explicit_locations_must_match_the_data() {
+        let ids = Vec::from_iter((1..=12).map(trunkline_types::NodeId));
+        let none = Layout { has_archive_flags: true, ..layout("none") };
+        let some = Layout {
+            archive: none.datacenters().map(|name| (name, "/a".to_owned())).collect(),
+            ..none.clone()
+        };
+        for (made, other) in [(&none, &some), (&some, &none)] {
+            let map = made.map_file().map(&ids);
+            assert_eq!((made.check(&map), other.check(&ClusterMap::default())), (Ok(()), Ok(())));
+            assert!(other.check(&map).expect_err("refused").to_string().contains("archive locations"));
+            assert_eq!(Layout { has_archive_flags: false, ..other.clone() }.check(&map), Ok(()));
         }
     }
 

@@ -50,7 +50,8 @@ impl Host for ProcessHost {
         }
         let files = env.webhooks.as_ref().filter(|_| identity.role == Role::Pop);
         let webhooks = files.map(|files| files.ports(&ctx.process, &env.options.pubsub.project));
-        ServicePorts { ctx, storage, webhooks, metrics }
+        let archive = env.archive.clone().filter(|_| identity.role == Role::MessageStore);
+        ServicePorts { ctx, storage, archive, webhooks, metrics }
     }
 
     fn serve(&self, started: Started) -> Result<(), StartError> {

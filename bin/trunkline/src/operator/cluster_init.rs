@@ -251,6 +251,13 @@ fn check_differences(file: &MapFile, map: &ClusterMap) -> Result<(), String> {
         let name = &new.name;
         return Err(format!("the existing cluster does not include {name}; use `trunkline cluster add`"));
     }
+    if let Some((name, _)) = file
+        .archive
+        .iter()
+        .find(|(name, url)| map.archive.get(*name).is_none_or(|actual| actual.url != **url))
+    {
+        return Err(format!("{name} does not have the file's archive location; use `trunkline archive set`"));
+    }
     let groups = [
         ("ordering-groups", file.ordering_groups, map.ordering_groups),
         ("position-groups", file.position_groups, map.position_groups),

@@ -12,12 +12,15 @@ use figment::providers::Serialized;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use trunkline_cluster::OsProcess;
+use trunkline_ports::objects::ArchivePorts;
 use trunkline_tls::NodeRole;
 use trunkline_transport::{Credentials, GrpcTransport};
 use trunkline_types::{ByteSize, DatacenterName, Role};
 
+pub(crate) use self::settings::override_options;
 pub use self::settings::{Setting, Sources};
 use crate::environment::NodeSpec;
+use crate::environment::archive::Archive;
 use crate::environment::security::{ProcessSecurity, Tls, TlsMode, sso_issuer};
 use crate::environment::threads::{THREADS_MAX, available_cores, default_shards};
 use crate::environment::webhooks::WebhookFiles;
@@ -33,8 +36,8 @@ const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 const SIZE_MAX: ByteSize = ByteSize::pib(100);
 const SIZE_MAX_TEXT: &str = "100PiB";
 /// The sections that hold names, addresses and paths, which may look like durations or sizes.
-const TEXT_SECTIONS: [&str; 9] =
-    ["cluster", "node", "listen", "advertise", "data", "tls", "auth", "telemetry", "console"];
+const TEXT_SECTIONS: [&str; 10] =
+    ["cluster", "node", "listen", "advertise", "data", "tls", "auth", "archive", "telemetry", "console"];
 
 /// The contents of the configuration file.
 ///
@@ -59,6 +62,9 @@ pub struct Config {
     pub tls: Tls,
     /// Authentication of clients. It needs `[tls]`.
     pub auth: trunkline_auth::Options,
+    /// The secrets with which the message-store role archives old messages. The files are reloaded when they change. The locations
+    /// are in the cluster map.
+    pub archive: Archive,
     /// Logs, audit records and traces.
     pub telemetry: trunkline_telemetry::Options,
     /// The web console on the admin listener.
@@ -120,7 +126,7 @@ pub struct NodeSection {
     /// The node's name. A process with several roles runs one node per role, and names each NAME-ROLE.
     /// Defaults to DATACENTER-ROLE.
     pub name: Option<String>,
-    /// The parent of the roles' data directories. Default: `data`.
+    /// The parent of the roles' data directories, and the start of an archive location that is a relative directory. Default: `data`.
     pub data_dir: PathBuf,
     /// Allows listening on non-loopback addresses, although traffic is neither encrypted nor authenticated. Not
     /// needed with a `[tls]` certificate in the mode `require`.
@@ -256,6 +262,7 @@ impl Config {
             .map_err(|error| StartupError::new(format!("{error:#}")))?;
         self.load_security(roles, None)?;
         self.load_webhooks(roles)?;
+        self.load_archive(roles)?;
         if let Some(ca) = self.console_options(roles).ca.filter(|_| self.console.enabled) {
             let invalid = |error| StartupError::new(format!("console.ca: {error}"));
             trunkline_tls::ClientTls::load(Some(ca), None).map_err(invalid)?;
@@ -289,6 +296,12 @@ impl Config {
     /// Loads the files of webhooks. Returns `None` if a process with `roles` sends none.
     pub(crate) fn load_webhooks(&self, roles: &[Role]) -> Result<Option<WebhookFiles>, StartupError> {
         if roles.contains(&Role::Pop) { WebhookFiles::load(&self.pop, &self.cluster.name) } else { Ok(None) }
+    }
+
+    /// Loads the archive's keys and credentials. Returns `None` if a process with `roles` runs no store.
+    pub(crate) fn load_archive(&self, roles: &[Role]) -> Result<Option<ArchivePorts>, StartupError> {
+        let load = || self.archive.load(&self.node.data_dir, &self.storage);
+        roles.contains(&Role::MessageStore).then(load).transpose()
     }
 
     /// Returns the credentials with which a probe calls the client listeners.
@@ -387,14 +400,10 @@ impl Config {
         self.auth.validate().map_err(StartupError::new)
     }
 
-    /// Returns the `section.key` and value of every setting.
+    /// Returns the `section.key` and value of every setting. A section can be inside another, such as `message-store.archive`.
     fn values(&self) -> Vec<(String, Value)> {
-        let Ok(Value::Object(sections)) = serde_json::to_value(self) else { return Vec::new() };
         let mut settings = Vec::new();
-        for (section, keys) in sections {
-            let Value::Object(keys) = keys else { continue };
-            settings.extend(keys.into_iter().map(|(key, value)| (format!("{section}.{key}"), value)));
-        }
+        flatten("", serde_json::to_value(self).unwrap_or_default(), &mut settings);
         settings
     }
 
@@ -522,6 +531,18 @@ impl Config {
                 admin_ca: self.kafka.admin_ca.clone().or_else(|| self.tls.ca.clone()),
                 ..self.kafka.clone()
             },
+        }
+    }
+}
+
+/// Appends the values at any depth of `table` to `settings`. Their keys start with `prefix`.
+fn flatten(prefix: &str, table: Value, settings: &mut Vec<(String, Value)>) {
+    let Value::Object(entries) = table else { return };
+    for (key, value) in entries {
+        if value.is_object() {
+            flatten(&format!("{prefix}{key}."), value, settings);
+        } else {
+            settings.push((format!("{prefix}{key}"), value));
         }
     }
 }

@@ -52,6 +52,7 @@ impl Section {
             "f64" => "number",
             "String" | "DatacenterName" | "Role" => "string",
             "Vec<String>" => "list of strings",
+            "BTreeMap<DatacenterName, String>" => "table of strings",
             "PathBuf" => "path",
             "Duration" => "duration",
             "ByteSize" => "size",
@@ -85,7 +86,8 @@ impl Section {
         if setting.is_reloadable() {
             text += " **Reloadable.**";
         }
-        let variable = format!("TRUNKLINE_{section}__{key}").replace('-', "_").to_uppercase();
+        let variable =
+            format!("TRUNKLINE_{section}__{key}").replace('.', "__").replace('-', "_").to_uppercase();
         [code(&key), self.type_name(field), default, format!("{text}<br>`{variable}`")]
     }
 }
@@ -127,18 +129,39 @@ fn node_configuration() -> Markdown {
     let (mut page, mut keys) = (Markdown::default(), 0);
     for member in Section::find("Config").fields {
         let (name, section) = (kebab_case(&member.name), Section::find(&member.rust_type));
-        keys += section.fields.len();
-        page.heading(3, &code(&format!("[{name}]")));
-        page.block(&description(&name, &member.doc));
-        let rows = section.fields.iter().map(|field| {
-            let key = format!("{name}.{}", kebab_case(&field.name));
-            let setting = settings.iter().find(|setting| setting.key == key);
-            section.row(&name, field, setting.unwrap_or_else(|| panic!("there is no setting {key}")))
-        });
-        page.table(["Key", "Type", "Default", "Description and environment variable"], rows);
+        keys += write_section(&mut page, &name, &member.doc, &section, &settings);
     }
     assert_eq!(keys, settings.len(), "a section or key was not parsed");
     page
+}
+
+/// Writes a section, followed by those inside it. Returns the number of their keys.
+fn write_section(
+    page: &mut Markdown,
+    name: &str,
+    doc: &str,
+    section: &Section,
+    settings: &[Setting],
+) -> usize {
+    let (mut rows, mut inner) = (Vec::new(), Vec::new());
+    for field in &section.fields {
+        let key = format!("{name}.{}", kebab_case(&field.name));
+        match settings.iter().find(|setting| setting.key == key) {
+            Some(setting) => rows.push(section.row(name, field, setting)),
+            None => inner.push((key, field)),
+        }
+    }
+    let mut keys = rows.len();
+    page.heading(3, &code(&format!("[{name}]")));
+    page.block(&description(name, doc));
+    page.table(["Key", "Type", "Default", "Description and environment variable"], rows);
+    for (key, field) in inner {
+        let fields = members(&section.directory, &format!("struct {}", unqualified(&field.rust_type)));
+        let fields = fields.unwrap_or_else(|| panic!("there is no setting {key}"));
+        let section = Section { directory: section.directory.clone(), fields, argument: String::new() };
+        keys += write_section(page, &key, &field.doc, &section, settings);
+    }
+    keys
 }
 
 fn map_file() -> Markdown {

@@ -41,6 +41,7 @@ impl Fixture {
             store_workers: None,
             datacenters: map.datacenters.clone(),
             nodes: nodes.collect(),
+            archive: [].into(),
         };
         let operator = network.process("operator", &"nyc".into());
         let mut fixture =

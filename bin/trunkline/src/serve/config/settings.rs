@@ -8,6 +8,7 @@ use figment::{Figment, Metadata, Profile, Provider};
 use serde_json::Value;
 
 use super::{Config, ENVIRONMENT, describe};
+use crate::options::Options;
 use crate::startup_error::StartupError;
 
 /// The settings that SIGHUP applies. An entry that ends with a dot stands for a whole section.
@@ -103,6 +104,24 @@ impl Sources {
     }
 }
 
+/// Returns `options` with the changes of the `section.key=value` strings in `set`, for `trunkline dev`.
+///
+/// # Errors
+/// Fails if a key is not in a tuning section, or if its value is invalid.
+pub(crate) fn override_options(options: Options, set: &[String]) -> Result<Options, StartupError> {
+    if set.is_empty() {
+        return Ok(options);
+    }
+    let mut figment = Figment::from(Serialized::defaults(options));
+    for flag in set {
+        figment = figment.merge(Named("flag --set".to_owned(), parse_override(flag)?));
+    }
+    let options: Options = figment.extract().map_err(|error| describe(&error))?;
+    Sources(figment).config()?.validate_upper_limits()?;
+    options.validate().map_err(StartupError::new)?;
+    Ok(options)
+}
+
 /// A source with the name that `config show` and error messages print.
 struct Named<P>(String, P);
 
@@ -135,7 +154,10 @@ fn parse_override(flag: &str) -> Result<figment::providers::Data<Toml>, StartupE
 fn redact(value: &Value) -> Value {
     match value {
         // A JSON Web Token starts with the Base64 form of `{"`.
-        Value::String(text) if text.contains("PRIVATE KEY") || text.starts_with("eyJ") => REDACTED.into(),
+        Value::String(text) if text.starts_with("eyJ") => REDACTED.into(),
+        Value::String(text) if text.contains("PRIVATE KEY") || text.contains("AGE-SECRET-KEY") => {
+            REDACTED.into()
+        }
         Value::String(text) => {
             let Some((scheme, rest)) = text.split_once("://") else { return value.clone() };
             let rest = rest
@@ -185,6 +207,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn overrides_keep_the_other_options_and_are_validated() {
+        let mut options = Options { storage: trunkline_storage::Options::small(), ..Options::default() };
+        let apply = |options: &Options, flag: &str| override_options(options.clone(), &[flag.to_owned()]);
+        let changed = apply(&options, "message-store.archive.object-bytes=2MiB").unwrap();
+        options.message_store.archive.object_bytes = trunkline_types::ByteSize::mib(2);
+        assert_eq!(format!("{changed:?}"), format!("{options:?}"));
+        for (flag, cause) in [
+            ("message-store.archive.object-bytes=1", "object-bytes must be from"),
+            ("message-store.archive.sweep-interval=400d", "archive.sweep-interval: must be at most 365 days"),
+            ("listen.admin=a", "`listen`"),
+        ] {
+            let error = apply(&options, flag).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+
     /// A size that lacks `serialize_size` is rounded, and has a space before its unit.
     #[test]
     fn no_default_size_is_rounded() {
@@ -198,6 +237,7 @@ mod tests {
         for (value, expected) in [
             (json!("/etc/tls.key"), json!("/etc/tls.key")),
             (json!("-----BEGIN PRIVATE KEY-----"), json!("REDACTED")),
+            (json!("AGE-SECRET-KEY-1ABC"), json!("REDACTED")),
             (json!("eyJhbGciOi.x.y"), json!("REDACTED")),
             (json!("http://user:secret@host:4317"), json!("http://REDACTED@host:4317")),
             (

@@ -44,6 +44,29 @@ fn node_spec_follows_config() {
 }
 
 #[test]
+fn only_a_store_needs_the_files_of_the_archive() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&file, "hunter2").expect("written");
+    let path = file.path().to_str().expect("UTF-8");
+    for (key, value) in
+        [("key-file", path), ("credentials-file", path), ("key-file", "AGE-SECRET-KEY-1hunter2")]
+    {
+        let config = read(&format!("{NYC}[archive]\n{key} = {value:?}")).expect("valid");
+        assert_eq!(config.check(&[Role::Push]), Ok(()));
+        let error = config.check(&[Role::MessageStore]).expect_err("refused").to_string();
+        assert!(error.starts_with(&format!("archive.{key}: ")) && !error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn store_without_a_key_file_has_ports() {
+    let config = read(&format!("{NYC}[storage]\nerasure-deadline = '3d'")).expect("valid");
+    let ports = config.load_archive(&[Role::MessageStore]).expect("loaded").expect("a store");
+    assert_eq!(ports.erasure_deadline, Duration::from_hours(72));
+    assert!(ports.keys.generate().expect_err("no key").0.contains("archive.key-file"));
+}
+
+#[test]
 fn kafka_needs_both_roles_and_valid_ports() {
     let (both, nyc) = ([Role::Push, Role::Pop].as_slice(), "nyc=a:9092");
     for (address, brokers, roles, expected) in [

@@ -1,0 +1,104 @@
+//! The file `archive.key` in the directory of `trunkline certs init`, whose keys encrypt archived messages.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use trunkline_auth::atomic_file::{self, SECRET};
+use trunkline_auth::issue::IssueError;
+use trunkline_objects::files::unless_missing;
+use trunkline_objects::{Keys, generate_key};
+
+/// The name of the file.
+pub const FILE: &str = "archive.key";
+/// The subdirectories for the processes that run a store. Each has a copy of the file.
+pub const HOLDERS: [&str; 2] = ["message-store", "all"];
+
+/// Returns whether the directory `certs` has a copy of the file.
+pub fn exists(certs: &Path) -> bool {
+    copies(certs).iter().any(|path| path.exists())
+}
+
+/// Creates the file with one key, unless it exists. Restores a copy that is missing.
+///
+/// # Errors
+/// Fails if a copy is invalid or cannot be written, or if the copies differ.
+pub fn create_if_missing(certs: &Path) -> Result<(), IssueError> {
+    let text = read(certs)?.unwrap_or_else(generate_key);
+    copies(certs).iter().filter(|path| !path.exists()).try_for_each(|path| write(path, &text))
+}
+
+/// Appends a new key, and returns the number of keys. Fails like [`create_if_missing`].
+pub(crate) fn add(certs: &Path) -> Result<usize, IssueError> {
+    let text = read(certs)?.unwrap_or_default() + &generate_key();
+    let keys = Keys::parse(text.as_bytes(), &[]).and_then(|keys| keys.encrypt(&[]).map(|_| keys));
+    let keys = keys.map_err(|_| {
+        IssueError::Invalid(format!(
+            "{FILE} has post-quantum keys; append the output of `age-keygen -pq` to it"
+        ))
+    })?;
+    copies(certs).iter().try_for_each(|path| write(path, &text))?;
+    Ok(keys.recipients().len())
+}
+
+fn copies(certs: &Path) -> [PathBuf; 2] {
+    HOLDERS.map(|holder| certs.join(holder).join(FILE))
+}
+
+/// Returns the text of the copies, or `None` if there is none.
+fn read(certs: &Path) -> Result<Option<String>, IssueError> {
+    let mut found: Option<(PathBuf, String, Vec<String>)> = None;
+    for path in copies(certs) {
+        let text = unless_missing(trunkline_text::read_trimmed_lines(&path));
+        let Some(text) = text.map_err(file_error("read", &path))? else { continue };
+        let keys = Keys::parse(text.as_bytes(), &[]);
+        let keys =
+            keys.map_err(|error| IssueError::Invalid(format!("{} {error}", path.display())))?.recipients();
+        if let Some((first, ..)) = found.filter(|(.., first_keys)| *first_keys != keys) {
+            return Err(IssueError::Invalid(format!(
+                "{} and {} have different keys, but all stores need the same; make the files equal",
+                first.display(),
+                path.display()
+            )));
+        }
+        found = Some((path, text, keys));
+    }
+    Ok(found.map(|(_, text, _)| text))
+}
+
+fn write(path: &Path, text: &str) -> Result<(), IssueError> {
+    atomic_file::write(path, text.as_bytes(), SECRET).map_err(file_error("write", path))
+}
+
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IssueError {
+    move |error| IssueError::File { action, path: path.to_owned(), error }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn no_command_loses_a_key_or_lets_the_copies_differ() {
+        let certs = tempfile::tempdir().unwrap();
+        let certs = certs.path();
+        HOLDERS.iter().for_each(|holder| fs::create_dir(certs.join(holder)).unwrap());
+        let texts = || copies(certs).map(|path| fs::read_to_string(path).unwrap());
+        assert!(!exists(certs));
+        create_if_missing(certs).unwrap();
+        let [first, _] = texts();
+        fs::remove_file(&copies(certs)[0]).unwrap();
+        create_if_missing(certs).unwrap();
+        assert_eq!(texts(), [first.as_str(); 2]);
+
+        fs::write(&copies(certs)[1], first.trim_end().replace('\n', "\r\n")).unwrap();
+        assert_eq!(add(certs).unwrap(), 2);
+        let [one, other] = texts();
+        assert!(one.starts_with(&first) && one == other);
+
+        fs::write(&copies(certs)[1], &first).unwrap();
+        assert!(add(certs).unwrap_err().to_string().contains("have different keys"));
+        assert_eq!(texts(), [one, first]);
+    }
+}
