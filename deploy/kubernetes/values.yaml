@@ -111,6 +111,22 @@ webhooks:
     - to: [{ ipBlock: { cidr: 0.0.0.0/0, except: [10.0.0.0/8, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16] } }]
       ports: [{ port: 443 }]
 
+# Old messages move to object stores: docs/operations/archive.md.
+archive:
+  # The location of each datacenter, such as { nyc: "s3://bucket/prefix?region=us-east-1" }. Without any, nothing is archived.
+  # A new cluster gets them with its first map. For a running one, upgrade every release and then run `trunkline archive set`.
+  locations: {}
+  # A Secret with the entry archive.key. The script `secrets` creates it.
+  keySecretName: archive-key
+  # A Secret with the entry archive-credentials.toml, for `archive.credentials-file`. Without it, stores use their cloud identity.
+  credentialsSecretName: ""
+  # A service account for the stores alone, for a cloud identity that may use all locations. With `create`, the default name is
+  # DATACENTER-stores.
+  serviceAccount: { create: false, name: "", annotations: {} }
+  # NetworkPolicy egress rules for the stores. The port of each `endpoint` in `locations` is allowed too. So are the addresses from
+  # which GKE and EKS give pods their identity, unless `credentialsSecretName` is set.
+  egress: [{ ports: [{ port: 443 }] }]
+
 # A CronJob that backs up the cluster: docs/operations/backup.md.
 backup:
   # The location, such as s3://bucket/prefix. Without it, there is no CronJob.

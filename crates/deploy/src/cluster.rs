@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
 use serde::Deserialize;
 use trunkline_cli::MapFile;
@@ -58,6 +59,8 @@ impl Settings {
 pub(crate) struct Cluster {
     pub(crate) platform: Platform,
     pub(crate) map: MapFile,
+    /// The file with the credentials of the archive's locations, relative to the description.
+    pub(crate) archive_credentials: Option<PathBuf>,
     /// The datacenters that have not been removed.
     pub(crate) datacenters: Vec<Datacenter>,
     /// The name, the host and the first port of each Kafka broker. Removed datacenters keep their entries.
@@ -109,6 +112,11 @@ pub(crate) struct Process {
 }
 
 impl Cluster {
+    /// Returns whether a process with `roles` uses archive locations.
+    pub(crate) fn archives_in(&self, roles: &[Role]) -> bool {
+        roles.contains(&Role::MessageStore) && !self.map.archive.is_empty()
+    }
+
     /// Returns `NAME=HOST:PORT` with the client address of each datacenter.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         let endpoint =

@@ -4,9 +4,7 @@ use std::fmt::Write as _;
 
 use trunkline_types::Role;
 
-use crate::cluster::{
-    BASE_PORT, Cluster, Datacenter, KAFKA_PORT, Platform, address, certificate_holder, container_port,
-};
+use crate::cluster::{BASE_PORT, Cluster, Datacenter, KAFKA_PORT, Platform, address, container_port};
 use crate::config::{ConfigFile, container_roles, require_valid_in_containers};
 use crate::files::{Files, GENERATED, MACHINES};
 use crate::operator::map_text;
@@ -51,7 +49,7 @@ pub(crate) fn generate(cluster: &Cluster, files: &mut Files) {
         files.text(format!("{directory}/config/map-full.toml"), map_text(&cluster.map));
         for role in Role::ALL {
             files.text(format!("{directory}/config/{role}.toml"), config(cluster, role));
-            files.credentials(&directory, certificate_holder(&container_roles(role)));
+            files.process_credentials(&directory, cluster, &container_roles(role));
         }
         files.credentials(&directory, "operator");
         files.credentials(&directory, "edge");

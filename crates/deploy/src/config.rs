@@ -3,10 +3,11 @@
 use std::fmt;
 
 use toml::Value;
+use trunkline_cli::archive_keys;
 use trunkline_types::Role;
 
 use crate::cluster::{Cluster, PUSH_POP};
-use crate::files::{Files, GENERATED};
+use crate::files::{ARCHIVE_CREDENTIALS, Files, GENERATED};
 
 /// The sections that only the generator sets, because the other files depend on them.
 pub(crate) const RESERVED_SECTIONS: [&str; 4] = ["cluster", "listen", "advertise", "data"];
@@ -59,6 +60,12 @@ impl ConfigFile {
                 .set("webhook-allow", Vec::<String>::new())
                 .because("Webhooks are off until you list the addresses that they may call, such as \"public:443\".")
                 .set("webhook-key", format!("{certs}/webhook.key"));
+        }
+        if cluster.archives_in(roles) {
+            file.section("archive").set("key-file", format!("{certs}/{}", archive_keys::FILE));
+            if cluster.archive_credentials.is_some() {
+                file.section("archive").set("credentials-file", format!("{certs}/{ARCHIVE_CREDENTIALS}"));
+            }
         }
         if roles.contains(&Role::Probe) {
             file.section("probe").set("token-file", format!("{certs}/token"));

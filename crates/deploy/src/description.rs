@@ -1,5 +1,6 @@
 //! Parses the description of a cluster, applies its defaults, and checks that its parts fit together.
 
+mod archive;
 mod format;
 mod keys;
 mod machines;
@@ -180,7 +181,9 @@ impl Description {
                     .iter()
                     .flat_map(|datacenter| self.nodes(datacenter, &containers))
                     .collect(),
+                archive: self.locations()?,
             },
+            archive_credentials: self.archive_credentials.clone(),
             datacenters,
             brokers,
             serves_kafka: self.kafka.unwrap_or(true),

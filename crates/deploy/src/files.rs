@@ -2,12 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use trunkline_cli::archive_keys;
 use trunkline_types::Role;
+
+use crate::cluster::{Cluster, certificate_holder};
 
 /// The comment at the top of a generated file.
 pub(crate) const GENERATED: &str = "# Written by `trunkline cluster generate`, which overwrites changes.";
 /// The directory that has a subdirectory for each machine.
 pub(crate) const MACHINES: &str = "machines";
+/// The name of the copies of the file in `archive-credentials`.
+pub(crate) const ARCHIVE_CREDENTIALS: &str = "archive-credentials.toml";
 
 /// The steps that every machine's script `install` starts with.
 const INSTALL_PRELUDE: &str = include_str!("../scripts/prelude.sh");
@@ -18,6 +23,8 @@ pub(crate) enum Content {
     Script(String),
     /// A copy of this file in the directory of `trunkline certs init`.
     Credential(String),
+    /// A copy of the file in `archive-credentials`.
+    ArchiveCredentials,
 }
 
 /// Files by their relative paths.
@@ -56,6 +63,23 @@ impl Files {
         };
         for name in ["ca.pem", "jwks.json", "tls.crt", "tls.key"].iter().chain(further) {
             self.credential(directory, &format!("{holder}/{name}"));
+        }
+    }
+
+    /// Copies the files that a process with `roles` needs into a machine's `directory`.
+    pub(crate) fn process_credentials(&mut self, directory: &str, cluster: &Cluster, roles: &[Role]) {
+        let holder = certificate_holder(roles);
+        self.credentials(directory, holder);
+        if cluster.archives_in(roles) {
+            self.credential(directory, &format!("{holder}/{}", archive_keys::FILE));
+            self.archive_credentials(&format!("{directory}/certs/{holder}"), cluster);
+        }
+    }
+
+    /// Copies the credentials of the archive's locations into `directory`, if the description has any.
+    pub(crate) fn archive_credentials(&mut self, directory: &str, cluster: &Cluster) {
+        if cluster.archive_credentials.is_some() {
+            self.contents.insert(format!("{directory}/{ARCHIVE_CREDENTIALS}"), Content::ArchiveCredentials);
         }
     }
 

@@ -10,7 +10,7 @@ use crate::config::{container_roles, require_valid_in_containers};
 use crate::files::{Files, GENERATED};
 
 /// The values that `helm-values` cannot set, because the map and the certificates depend on them.
-pub(crate) const RESERVED_VALUES: [&str; 13] = [
+pub(crate) const RESERVED_VALUES: [&str; 14] = [
     "datacenter",
     "cluster.name",
     "cluster.datacenters",
@@ -20,6 +20,7 @@ pub(crate) const RESERVED_VALUES: [&str; 13] = [
     "cluster.orderingGroups",
     "cluster.positionGroups",
     "cluster.storeWorkers",
+    "archive.locations",
     "network.domain",
     "roles.message-id.replicas",
     "roles.subscription-position.replicas",
@@ -67,6 +68,12 @@ fn shared_values(cluster: &Cluster) -> Value {
         "kafka": { "enabled": cluster.serves_kafka },
         "network": { "domain": cluster.containers.domain },
     });
+    if !map.archive.is_empty() {
+        values["archive"] = json!({ "locations": map.archive });
+    }
+    if cluster.archive_credentials.is_some() {
+        values["archive"]["credentialsSecretName"] = json!("archive-credentials");
+    }
     for role in Role::ALL {
         let own = &mut values["roles"][role.as_str()];
         *own = json!({});

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 use trunkline_auth::issue::IssueError;
+use trunkline_objects::{Credentials, Variables};
 use trunkline_types::Role;
 
 use self::cluster::Cluster;
@@ -67,9 +68,17 @@ impl Deployment {
     ) -> Result<Self, GenerateError> {
         let text = trunkline_text::read_to_string(path)
             .map_err(|error| GenerateError::Invalid(format!("{}: {error}", path.display())))?;
-        Self::parse(&text, check).map_err(|problem| {
+        let invalid = |problem: Problem| {
             GenerateError::Invalid(format!("{}, line {}: {problem}", path.display(), problem.line(&text)))
-        })
+        };
+        let mut deployment = Self::parse(&text, check).map_err(invalid)?;
+        if let Some(file) = &mut deployment.cluster.archive_credentials {
+            *file = path.parent().unwrap_or(path).join(&file);
+            let key = "archive-credentials";
+            Credentials::load(Some(file), Variables::default())
+                .map_err(|error| invalid(Problem::new(key, format!("{key}: {error}"))))?;
+        }
+        Ok(deployment)
     }
 
     fn parse(text: &str, check: impl Fn(&str, &[Role]) -> Result<(), String>) -> Result<Self, Problem> {
@@ -102,6 +111,11 @@ impl Deployment {
         self.cluster.datacenters.iter().map(|datacenter| datacenter.name.as_str())
     }
 
+    /// Returns the name and the archive location of each datacenter. Empty if the cluster does not archive.
+    pub fn locations(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.cluster.map.archive.iter().map(|(name, url)| (name.0.as_str(), url.as_str()))
+    }
+
     /// Returns a sentence for each weakness of the cluster that its author may have overlooked.
     pub fn warnings(&self) -> &[String] {
         &self.cluster.warnings
@@ -114,7 +128,7 @@ impl Deployment {
     /// [`GenerateError::Invalid`] if it would overwrite a file that it has not written, or if the keys of an earlier call are
     /// missing or belong to another cluster.
     pub fn write(&self, directory: &Path) -> Result<Changes, GenerateError> {
-        output::write(&self.files, &self.cluster.map, &self.cluster.client_hosts(), directory)
+        output::write(&self.files, &self.cluster, directory)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use toml::Value;
-use trunkline_cli::{MapFile, NodeEntry};
+use trunkline_cli::{MapFile, NodeEntry, archive_keys};
 use trunkline_types::Role;
 
 use crate::cluster::{Cluster, Platform, address};
@@ -13,6 +13,9 @@ pub(crate) fn generate(cluster: &Cluster, files: &mut Files) {
     files.text("map.toml", map_text(&cluster.map));
     files.text("profile.toml", profile(cluster));
     files.text("certs/.gitignore", "*\n");
+    for holder in archive_keys::HOLDERS {
+        files.archive_credentials(&format!("certs/{holder}"), cluster);
+    }
     if cluster.platform != Platform::Kubernetes {
         files.text(format!("{MACHINES}/.gitignore"), "certs/\n");
     }
@@ -61,6 +64,9 @@ pub(crate) fn map_text(map: &MapFile) -> String {
         );
     }
     text.push_str("]\n");
+    for (name, url) in &map.archive {
+        let _ = writeln!(text, "archive.{name} = {}", Value::from(url.as_str()));
+    }
     text
 }
 

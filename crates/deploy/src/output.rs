@@ -9,10 +9,11 @@ use std::{fs, io};
 use serde::Serialize;
 use trunkline_auth::atomic_file::{self, PUBLIC, SECRET};
 use trunkline_auth::issue::{Directory, LEAF_TTL};
-use trunkline_cli::MapFile;
+use trunkline_cli::{MapFile, archive_keys};
 
 use crate::GenerateError;
-use crate::files::{Content, Files, MACHINES};
+use crate::cluster::Cluster;
+use crate::files::{ARCHIVE_CREDENTIALS, Content, Files, MACHINES};
 
 const LIST: &str = ".generated";
 const MAP: &str = "map.toml";
@@ -26,6 +27,10 @@ pub struct Changes {
     pub is_first_run: bool,
     /// Whether the cluster map is new or has changed.
     pub map_changed: bool,
+    /// Whether the map has other archive locations than the previous one.
+    pub locations_changed: bool,
+    /// Whether the key of the archive was created.
+    pub is_archive_key_new: bool,
     /// The changes of the map that an initialized cluster rejects.
     pub changed_fixed_numbers: Vec<FixedNumber>,
     /// The machines that are new, or whose files have changed.
@@ -45,13 +50,8 @@ pub struct FixedNumber {
     pub current: u32,
 }
 
-pub(crate) fn write(
-    files: &Files,
-    map: &MapFile,
-    hosts: &[String],
-    directory: &Path,
-) -> Result<Changes, GenerateError> {
-    let previous = read_list(directory)?;
+pub(crate) fn write(files: &Files, cluster: &Cluster, directory: &Path) -> Result<Changes, GenerateError> {
+    let (map, previous) = (&cluster.map, read_list(directory)?);
     let is_foreign =
         |name: &&String| !previous.contains(*name) && directory.join(name).symlink_metadata().is_ok();
     if let Some(name) = files.contents().keys().find(is_foreign) {
@@ -62,15 +62,19 @@ pub(crate) fn write(
     }
     let mut changes = Changes { is_first_run: previous.is_empty(), ..Changes::default() };
     let certs = directory.join("certs");
-    prepare_certificates(&certs, &map.name, hosts, changes.is_first_run)?;
+    prepare_certificates(&certs, &map.name, &cluster.client_hosts(), changes.is_first_run)?;
     // A map that is missing or damaged is only replaced.
-    if let Ok(previous_map) = MapFile::read(&directory.join(MAP)) {
-        changes.changed_fixed_numbers = changed_fixed_numbers(&previous_map, map);
+    let previous_map = MapFile::read(&directory.join(MAP)).ok();
+    if let Some(previous_map) = &previous_map {
+        changes.changed_fixed_numbers = changed_fixed_numbers(previous_map, map);
+        changes.locations_changed =
+            map.archive.iter().any(|(name, url)| previous_map.archive.get(name) != Some(url));
     }
+    changes.is_archive_key_new = prepare_archive_key(&certs, previous_map.as_ref(), map)?;
 
     for name in previous.iter().filter(|name| !files.contents().contains_key(*name)) {
         remove(directory, name)?;
-        if name.ends_with(".toml") {
+        if name.ends_with(".toml") && !name.ends_with(ARCHIVE_CREDENTIALS) {
             changes.reduced_machines.extend(machine_of(name));
         }
     }
@@ -87,6 +91,10 @@ pub(crate) fn write(
                 let is_public = [".pem", ".crt", ".json"].iter().any(|suffix| file.ends_with(suffix));
                 let bytes = fs::read(&source).map_err(file_error("read", &source))?;
                 update(&path, &bytes, if is_public { PUBLIC } else { SECRET })?
+            }
+            Content::ArchiveCredentials => {
+                let source = cluster.archive_credentials.as_ref().expect("the description has the file");
+                update(&path, &fs::read(source).map_err(file_error("read", source))?, SECRET)?
             }
         };
         if has_changed {
@@ -140,6 +148,33 @@ fn prepare_certificates(
         )));
     }
     Ok(())
+}
+
+/// Creates the key of the archive, if the cluster starts to archive. Returns whether it has.
+fn prepare_archive_key(
+    certs: &Path,
+    previous: Option<&MapFile>,
+    map: &MapFile,
+) -> Result<bool, GenerateError> {
+    let (has_archived, exists) =
+        (previous.is_some_and(|map| !map.archive.is_empty()), archive_keys::exists(certs));
+    if map.archive.is_empty() && has_archived {
+        return Err(GenerateError::Invalid(format!(
+            "the description no longer has `archive`, but a cluster cannot stop archiving, and its stores would lose their \
+             key; put it back, or delete {MAP} first if the cluster never had these locations"
+        )));
+    } else if map.archive.is_empty() {
+        return Ok(false);
+    } else if has_archived && !exists {
+        return Err(GenerateError::Invalid(format!(
+            "{} lacks message-store/{}, and no other key decrypts the archived messages; restore it from your backup or \
+             from a store",
+            certs.display(),
+            archive_keys::FILE
+        )));
+    }
+    archive_keys::create_if_missing(certs)?;
+    Ok(!exists)
 }
 
 /// Returns the files of the previous run. Ignores lines that lead out of the directory.

@@ -1,5 +1,8 @@
 //! The files of the platforms `systemd` and `manual`: a configuration file for each process, and with systemd its unit.
 
+use std::collections::BTreeSet;
+
+use trunkline_objects::Location;
 use trunkline_types::Role;
 
 use crate::cluster::{
@@ -10,6 +13,8 @@ use crate::files::{Files, GENERATED, MACHINES};
 
 /// The unit of a process with all roles.
 const UNIT: &str = include_str!("../../../deploy/systemd/trunkline@.service");
+/// The line of [`UNIT`] that the directories of a cluster's archive replace.
+const ARCHIVE_DIRECTORY: &str = "StateDirectory=trunkline/archive\n";
 
 pub(crate) fn generate(cluster: &Cluster, files: &mut Files) {
     let mut targets = Vec::new();
@@ -19,9 +24,9 @@ pub(crate) fn generate(cluster: &Cluster, files: &mut Files) {
             let config = config(cluster, datacenter, machine, process);
             files.text(format!("{directory}/{name}.toml"), config.as_str());
             files.require_valid(config, &process.roles);
-            files.credentials(&directory, certificate_holder(&process.roles));
+            files.process_credentials(&directory, cluster, &process.roles);
             if cluster.platform == Platform::Systemd {
-                files.text(format!("{directory}/trunkline@{name}.service"), unit(&process.roles));
+                files.text(format!("{directory}/trunkline@{name}.service"), unit(cluster, &process.roles));
                 files.installer(&directory, include_str!("../scripts/systemd.sh"));
             }
             targets.push(datacenter.admin_address(machine, process));
@@ -30,9 +35,22 @@ pub(crate) fn generate(cluster: &Cluster, files: &mut Files) {
     files.text("prometheus-targets.json", format!("{:#}\n", serde_json::json!([{ "targets": targets }])));
 }
 
-fn unit(roles: &[Role]) -> String {
+fn unit(cluster: &Cluster, roles: &[Role]) -> String {
     let (_comment, unit) = UNIT.split_once("\n\n").expect("a blank line follows the unit's first comment");
+    let urls = cluster.map.archive.values().filter(|_| cluster.archives_in(roles));
+    let directories: BTreeSet<String> = urls.filter_map(|url| writable_directory(url)).collect();
+    let unit = unit.replace(ARCHIVE_DIRECTORY, &String::from_iter(directories));
     format!("{GENERATED}\n\n{}", unit.replace(&role_list(&Role::ALL), &role_list(roles)))
+}
+
+/// Returns the line that lets a unit write to the archive location `url`, if that is a directory.
+fn writable_directory(url: &str) -> Option<String> {
+    let Ok(Location::Directory(path)) = Location::parse(url) else { return None };
+    Some(match path.strip_prefix("..") {
+        Ok(name) => format!("StateDirectory=trunkline/{}\n", name.display()),
+        // With the hyphen, the process also starts while the directory is missing.
+        Err(_) => format!("ReadWritePaths=-{}\n", path.display()),
+    })
 }
 
 fn config(cluster: &Cluster, datacenter: &Datacenter, machine: &Machine, process: &Process) -> String {

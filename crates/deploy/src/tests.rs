@@ -77,6 +77,13 @@ fn mistakes_name_their_line_and_cause() {
             "stores.z: \"<address>\" is a placeholder",
         ),
         (last("stores.a = \"a b\""), 11, "stores.a: the host \"a b\""),
+        (top("archive = \"s3://a?secret=b\""), 2, "archive: the option \"secret\" is unknown"),
+        (top("archive = \"archive\""), 2, "absolute, or next to the data directories"),
+        (top("archive = \"/a b\""), 2, "only letters, digits"),
+        (top("archive = \"../fra\""), 2, "the data directory of a process"),
+        (top("archive = \"/a\"\nplatform = \"compose\""), 2, "containers share no directory"),
+        (top("archive-credentials = \"a\""), 2, "needs a location"),
+        (last("archive = \"s3://a\""), 3, "fra needs `archive`"),
         (top("buckets = 100"), 2, "a power of two"),
         (top("platform = \"Systemd\""), 2, "expected one of `systemd`"),
         (top("image = \"a\""), 2, "image needs the platform compose"),
@@ -234,6 +241,78 @@ fn machines_follow_a_renewal() {
     Directory::open(directory.path().join("certs")).unwrap().renew(&[], LEAF_TTL).unwrap();
     assert_eq!(write(SMALL, &directory), ["ams", "fra"]);
     assert_eq!(read(&directory, "machines/fra/certs/all/tls.key"), read(&directory, "certs/all/tls.key"));
+}
+
+#[test]
+fn only_stores_get_the_secrets_of_the_archive() {
+    let (source, directory) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (path, credentials) = (source.path().join("cluster.toml"), source.path().join("s3.toml"));
+    let machines = "archive = 'gs://ams'\nfrontends.front = '10.2.0.2'\nstores.big = '10.2.0.3'";
+    let top = "archive = 's3://all?region=a'\narchive-credentials = 's3.toml'";
+    fs::write(&path, format!("{top}\n{SMALL}{machines}")).unwrap();
+    let generate = |text: &str| {
+        fs::write(&credentials, text).unwrap();
+        Deployment::read(&path, |_, _| Ok(()))?.write(directory.path())
+    };
+    let error = generate("AWS_KEY = 'a'").unwrap_err().to_string();
+    assert!(error.contains("line 2: archive-credentials: ") && error.contains("AWS_KEY"), "{error}");
+
+    assert!(generate("AWS_TOKEN = 'a'").unwrap().is_archive_key_new);
+    let map = MapFile::read(&directory.path().join("map.toml")).unwrap();
+    assert_eq!(Vec::from_iter(map.archive.values()), ["gs://ams", "s3://all?region=a"]);
+    for name in ["archive.key", "archive-credentials.toml"] {
+        let original = read(&directory, &format!("certs/message-store/{name}"));
+        for (machine, holder) in [("fra", "all"), ("big", "message-store")] {
+            let copy = format!("machines/{machine}/certs/{holder}/{name}");
+            assert_eq!(read(&directory, &copy), original);
+            assert_eq!(
+                fs::metadata(directory.path().join(copy)).unwrap().permissions().mode() & 0o777,
+                0o600
+            );
+            let config = read(&directory, &format!("machines/{machine}/{machine}.toml"));
+            assert!(config.contains(&format!("/etc/trunkline/certs/{holder}/{name}")), "{config}");
+        }
+    }
+    let changes = generate("AWS_TOKEN = 'b'").unwrap();
+    assert_eq!(Vec::from_iter(changes.changed_machines), ["ams", "big", "fra"]);
+    assert!(
+        !read(&directory, ".generated")
+            .lines()
+            .any(|name| name.contains("front/") && name.contains("archive"))
+    );
+}
+
+#[test]
+fn archive_can_be_added_and_its_key_is_never_replaced() {
+    let (directory, archiving) = (TempDir::new().unwrap(), format!("archive = '../archive'\n{SMALL}"));
+    write(SMALL, &directory);
+    assert!(!read(&directory, "machines/fra/fra.toml").contains("archive"), "an older program can read it");
+    let changes = parse(&archiving).write(directory.path()).unwrap();
+    assert!(changes.locations_changed && changes.is_archive_key_new);
+    assert_eq!(parse(&archiving).write(directory.path()).unwrap(), Changes::default());
+
+    let refusal = |text: &str| parse(text).write(directory.path()).unwrap_err().to_string();
+    assert!(refusal(SMALL).contains("cannot stop archiving"));
+    for holder in ["all", "message-store"] {
+        fs::remove_file(directory.path().join(format!("certs/{holder}/archive.key"))).unwrap();
+    }
+    assert!(refusal(&archiving).contains("restore it from your backup"));
+}
+
+#[test]
+fn unit_may_write_only_to_the_directories_of_the_archive() {
+    for (archive, expected) in [
+        ("", None),
+        ("archive = 's3://a'", None),
+        ("archive = '../old'", Some("StateDirectory=trunkline/old")),
+        ("archive = 'file:///mnt/old'", Some("ReadWritePaths=-/mnt/old")),
+    ] {
+        let unit =
+            generate_file(&format!("{archive}\n{SMALL}"), "machines/fra/trunkline@fra.service").unwrap();
+        let paths =
+            unit.lines().filter(|line| line.starts_with("StateDirectory=") || line.starts_with("ReadWrite"));
+        assert_eq!(Vec::from_iter(paths.skip(1)), Vec::from_iter(expected), "{archive}");
+    }
 }
 
 #[test]

@@ -79,6 +79,8 @@ annotations: {{ toJson . }}
 {{- $account := include "trunkline.serviceAccount" (list $root $root.Values.serviceAccount "pods") }}
 {{- if eq $role "backup" }}
 {{- $account = include "trunkline.serviceAccount" (list $root $root.Values.backup.serviceAccount "backup") | default $account }}
+{{- else if eq $role "message-store" }}
+{{- $account = include "trunkline.serviceAccount" (list $root $root.Values.archive.serviceAccount "stores") | default $account }}
 {{- end -}}
 # No pod uses the Kubernetes API. A cloud identity does not need this token.
 automountServiceAccountToken: false
@@ -125,6 +127,11 @@ volumes:
         - secret: { name: probe-token }
         {{- else if and (eq $role "pop") $root.Values.webhooks.allow }}
         - secret: { name: webhook-key }
+        {{- else if and (eq $role "message-store") $root.Values.archive.locations }}
+        - secret: { name: {{ quote $root.Values.archive.keySecretName }}, items: [{ key: archive.key, path: archive.key }] }
+        {{- with $root.Values.archive.credentialsSecretName }}
+        - secret: { name: {{ quote . }}, items: [{ key: archive-credentials.toml, path: archive-credentials.toml }] }
+        {{- end }}
         {{- end }}
   {{- if has $role (list "push" "pop") }}
   # Holds a copy of the cluster map, so that the container can restart while no message-id node is reachable.
@@ -221,6 +228,12 @@ volumeMounts:
 {{- $webhooks := $root.Values.webhooks }}
 {{- if and (eq $role "pop") $webhooks.allow }}
 {{- $_ := set $config "pop" (dict "webhook-allow" $webhooks.allow "webhook-hosts" $webhooks.hosts "webhook-key" "/etc/trunkline-certs/webhook.key") }}
+{{- end }}
+{{- if and (eq $role "message-store") $root.Values.archive.locations }}
+{{- $_ := set $config "archive" (dict "key-file" "/etc/trunkline-certs/archive.key") }}
+{{- if $root.Values.archive.credentialsSecretName }}
+{{- $_ := set $config.archive "credentials-file" "/etc/trunkline-certs/archive-credentials.toml" }}
+{{- end }}
 {{- end }}
 {{- $own := (get $root.Values.roles $role).config | default dict }}
 {{- range $section, $settings := mergeOverwrite $config (deepCopy $root.Values.config) (deepCopy $own) }}

@@ -27,15 +27,24 @@
 {{- if and .Values.backup.recipients (not .Values.backup.keySecretName) }}
 {{- fail "backup.recipients needs backup.keySecretName, because each backup reads the previous one" }}
 {{- end }}
-{{- range $key, $account := dict "serviceAccount" .Values.serviceAccount "backup.serviceAccount" .Values.backup.serviceAccount }}
+{{- with .Values.archive.locations }}
+{{- if ne (keys . | sortAlpha | join ",") (sortAlpha (concat $names list) | join ",") }}
+{{- fail (printf "archive.locations must have exactly the names in cluster.datacenters (%s)" (join ", " $names)) }}
+{{- end }}
+{{- end }}
+{{- $created := dict }}
+{{- range list (list "serviceAccount" .Values.serviceAccount "pods") (list "backup.serviceAccount" .Values.backup.serviceAccount "backup") (list "archive.serviceAccount" .Values.archive.serviceAccount "stores") }}
+{{- $key := first . }}
+{{- $account := index . 1 }}
 {{- if and $account.annotations (not $account.create) }}
 {{- fail (printf "%s.annotations needs %s.create, because the chart does not change an existing service account" $key $key) }}
 {{- end }}
+{{- if $account.create }}
+{{- $name := include "trunkline.serviceAccount" (list $ $account (last .)) }}
+{{- if hasKey $created $name }}
+{{- fail (printf "%s and %s both create %s; to share it, remove %s.create" (get $created $name) $key $name $key) }}
 {{- end }}
-{{- if and .Values.serviceAccount.create .Values.backup.serviceAccount.create }}
-{{- $name := include "trunkline.serviceAccount" (list . .Values.serviceAccount "pods") }}
-{{- if eq $name (include "trunkline.serviceAccount" (list . .Values.backup.serviceAccount "backup")) }}
-{{- fail (printf "serviceAccount and backup.serviceAccount both create %s; to share it, remove backup.serviceAccount" $name) }}
+{{- $_ := set $created $name $key }}
 {{- end }}
 {{- end }}
 {{- if and (or .Values.loadBalancers.edge .Values.loadBalancers.nodes) (not .Values.loadBalancers.annotations) }}

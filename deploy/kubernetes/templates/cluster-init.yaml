@@ -35,6 +35,9 @@ data:
     {{- end }}
     {{- end }}
     ]
+    {{- range $name, $url := .Values.archive.locations }}
+    archive.{{ $name }} = {{ toRawJson $url }}
+    {{- end }}
 ---
 # Waits until the nodes of all datacenters respond, and initializes the cluster. It leaves an existing cluster as it is,
 # so every datacenter runs it. It is the only pod that has the operator certificate.

@@ -85,3 +85,27 @@ spec:
   policyTypes: [Egress]
   egress: {{ toJson .Values.webhooks.egress }}
 {{- end }}
+{{- if .Values.archive.locations }}
+{{- $egress := .Values.archive.egress }}
+{{- range .Values.archive.locations }}
+{{- with regexFind "[?&]endpoint=https?://[^&/]+" . }}
+{{- $port := regexFind ":[0-9]+$" . | trimPrefix ":" | default (ternary 443 80 (contains "=https:" .)) }}
+{{- $egress = append $egress (dict "ports" (list (dict "port" (int $port)))) }}
+{{- end }}
+{{- end }}
+{{- if not .Values.archive.credentialsSecretName }}
+{{- range $address, $ports := dict "169.254.169.254" (list 80) "169.254.169.252" (list 987 988) "169.254.170.23" (list 80) }}
+{{- $range := dict "port" (first $ports) "endPort" (last $ports) }}
+{{- $egress = append $egress (dict "to" (list (dict "ipBlock" (dict "cidr" (printf "%s/32" $address)))) "ports" (list $range)) }}
+{{- end }}
+{{- end }}
+---
+# The stores connect to the archive locations of all datacenters, and to the service that gives them their cloud identity.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "archive") | nindent 2 }}
+spec:
+  podSelector: { matchLabels: { app.kubernetes.io/name: message-store } }
+  policyTypes: [Egress]
+  egress: {{ uniq $egress | toJson }}
+{{- end }}

@@ -1,4 +1,4 @@
-{{- $accounts := dict "pods" .Values.serviceAccount }}
+{{- $accounts := dict "pods" .Values.serviceAccount "stores" .Values.archive.serviceAccount }}
 {{- if include "trunkline.runsBackup" . }}
 {{- $_ := set $accounts "backup" .Values.backup.serviceAccount }}
 {{- end }}

@@ -150,6 +150,8 @@ def keys(datacenter):
         wanted = {"trust", f"{certificate(workload)}-tls"} | EXTRA_SECRETS.get(certificate(workload), set())
         if "webhook-key" in (datacenter.config(pod, container) or {}).get("pop", {}):
             wanted.add("webhook-key")
+        archive = (datacenter.config(pod, container) or {}).get("archive", {})
+        wanted |= {f"archive-{key.removesuffix('-file')}" for key in archive}
         if secrets(pod) != wanted:
             yield f"{named(workload)}: has the Secrets {sorted(secrets(pod))}, but needs {sorted(wanted)}"
         if {"name": "certs", "mountPath": CERTS, "readOnly": True} not in container["volumeMounts"]:

@@ -15,6 +15,7 @@ from test_manifests import ROOT, TRUNKLINE, render
 # YAML reads the second name as a boolean, unless it is quoted.
 NAMES = ("eu-west-1", "no", "lon", "par", "waw")
 SETTINGS = '[config.pop]\nwebhook-hosts = ["*.example.com"]\n[role-config.message-store.storage]\nblock-cache = "1GiB"\n'
+ARCHIVE = 'archive = "s3://bucket/prefix?region=a&endpoint=https://s3.example"\narchive-credentials = "credentials.toml"'
 MACHINE = 'machine = "10.{index}.0.1"'
 FLEET = "\n".join(
     ['client-address = "{name}.example.com"']
@@ -26,7 +27,7 @@ DOCKER = '#!/bin/sh\n[ "$1" = compose ] || exit 0\nshift\nexec docker-compose "$
 
 
 def description(count, head="", machines=""):
-    text = f'name = "prod"\n{head}\n'
+    text = f'name = "prod"\n{head}\n{ARCHIVE if count > 1 else ""}\n'
     for index, name in enumerate(NAMES[:count]):
         times = ", ".join(f"{other} = 20" for other in NAMES[index + 1 : count])
         text += f'[[datacenters]]\nname = "{name}"\nround-trip-ms = {{ {times} }}\n{machines.format(name=name, index=index)}\n'
@@ -45,6 +46,7 @@ class Generated(unittest.TestCase):
     def generate(self, text, encoding="utf-8"):
         file = Path(tempfile.mkdtemp(dir=self.directory)) / "cluster.toml"
         file.write_bytes(text.encode(encoding))
+        file.with_name("credentials.toml").write_bytes('AWS_ACCESS_KEY_ID = "a"\r\nAWS_SECRET_ACCESS_KEY = "b"'.encode(encoding))
         self.output(TRUNKLINE, "cluster", "generate", file)
         return file.with_name(tomllib.loads(text)["name"])
 
@@ -68,6 +70,7 @@ class Generated(unittest.TestCase):
                     config = tomllib.loads(text)
                     self.assertEqual(list(rules.weaknesses(config)), [])
                     self.assertEqual("storage" in config, "message-store" in roles)
+                    self.assertEqual(len(config.get("archive", {})), 2 if count > 1 and "message-store" in roles else 0)
                     nodes += [(role, address) for role, address in config["advertise"].items() if role not in ("push", "pop", "probe")]
                 listed = tomllib.loads((output / "map.toml").read_text())["nodes"]
                 self.assertCountEqual([(node["role"], node["address"]) for node in listed], nodes)

@@ -25,6 +25,7 @@ loadBalancers: { nodes: true, annotations: { example.com/internal: "true" } }
 monitoring: { enabled: true, labels: { release: prometheus } }
 certManager: { enabled: true }
 backup: { url: "s3://bucket/prefix", recipients: [age1x], serviceAccount: { create: true, annotations: { example.com/role: backup } } }
+archive: { locations: { nyc: "s3://a/b?region=c&endpoint=https://d:9000", mci: "gs://a", sea: "az://a?account=b" } }
 serviceAccount: { create: true }
 podAnnotations: { example.com/team: messaging }
 podLabels: { team: messaging }
@@ -96,6 +97,9 @@ class Manifests(unittest.TestCase):
             ("roles: { message-id: { replicas: 2 } }", "at least cluster.votersPerDatacenter"),
             ("roles: { message-store: { replicas: 1 } }", "at least cluster.replicasPerDatacenter"),
             ("cluster: { retired: [nyc-message-store-2] }", "cluster.retired lists nyc-message-store-2"),
+            ("archive: { locations: { nyc: /archive } }", "/archive/locations/nyc"),
+            ('archive: { locations: { nyc: "s3://a" } }', "exactly the names in cluster.datacenters (nyc, mci, sea)"),
+            ("archive: { serviceAccount: { annotations: { a: b } } }", "needs archive.serviceAccount.create"),
             ("backup: { url: /backups }", "/backup/url"),
             ('backup: { url: "https://example.com/backups" }', "/backup/url"),
             ("cluster: { datacenters: [{ name: nyc }, { name: nyc }] }", "lists nyc twice"),
@@ -215,6 +219,27 @@ class Manifests(unittest.TestCase):
                 self.assertEqual(set(names.values()), {used[0]})
                 self.assertEqual({rules.named(found): found["metadata"].get("annotations") for found in nyc.of_kind("ServiceAccount")}, created)
         self.assertEqual(list(map(rules.named, render("sea", OPTIONS).of_kind("ServiceAccount"))), ["sea-pods"])
+
+    def test_only_stores_get_the_identity_and_the_network_of_the_archive(self):
+        def egress(datacenter):
+            policy, = (found["spec"] for found in datacenter.of_kind("NetworkPolicy") if rules.named(found) == "nyc-archive")
+            self.assertEqual(policy["podSelector"], {"matchLabels": {rules.COMPONENT: "message-store"}})
+            return [("to" in rule, rule["ports"][0]["port"]) for rule in policy["egress"]]
+
+        self.assertNotIn("nyc-archive", map(rules.named, render("nyc").documents))
+        archive = {"locations": {"nyc": "s3://a?endpoint=http://[fd00::1]:9000&region=b", "mci": "gs://a", "sea": "s3://a?endpoint=http://c/d"}}
+        identity = {"create": True, "annotations": {"example.com/role": "archive"}}
+        nyc = render("nyc", json.dumps({"archive": archive | {"serviceAccount": identity}}))
+        self.assertEqual(tomllib.loads(nyc.map())["archive"], archive["locations"])
+        accounts = {role: pod["spec"]["serviceAccountName"] for role, pod in pod_templates(nyc).items() if "serviceAccountName" in pod["spec"]}
+        self.assertEqual(accounts, {"message-store": "nyc-stores"})
+        self.assertEqual([found["metadata"]["annotations"] for found in nyc.of_kind("ServiceAccount")], [identity["annotations"]])
+        self.assertEqual(egress(nyc), [(False, 443), (False, 9000), (False, 80), (True, 987), (True, 80), (True, 80)])
+
+        nyc = render("nyc", json.dumps({"archive": archive | {"credentialsSecretName": "archive-credentials"}}))
+        self.assertEqual(rules.check(nyc), [])
+        self.assertEqual([rules.named(found) for found, pod, _ in nyc.workloads() if "archive-credentials" in rules.secrets(pod)], ["nyc-message-store"])
+        self.assertEqual(egress(nyc), [(False, 443), (False, 9000), (False, 80)])
 
     def test_only_allowed_webhooks_get_a_key_and_a_network_policy(self):
         for nyc, is_on in ((render("nyc"), False), (render("nyc", OPTIONS), True)):
@@ -387,6 +412,11 @@ class Secrets(unittest.TestCase):
         self.assertEqual(secrets.pop("probe-token"), {"token": "probe/token"})
         for name, files in secrets.items():
             self.assertEqual(files, {file: f"{name.removesuffix('-tls')}/{file}" for file in ("tls.crt", "tls.key")})
+
+    def test_secrets_of_the_archive_are_included_if_they_exist(self):
+        for name, file in (("archive-key", "archive.key"), ("archive-credentials", "archive-credentials.toml")):
+            (self.certs / "message-store" / file).write_text(name)
+            self.assertEqual(self.secrets()[name], {file: name})
 
     def test_namespace_is_restricted(self):
         namespace, *secrets = print_secrets(self.certs, "other")

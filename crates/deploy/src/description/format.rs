@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -45,6 +46,8 @@ pub(super) struct Description {
     #[serde(default)]
     pub(super) memory_limits: BTreeMap<Role, ByteSize>,
     pub(super) domain: Option<Host>,
+    pub(super) archive: Option<String>,
+    pub(super) archive_credentials: Option<PathBuf>,
     pub(super) datacenters: Vec<DatacenterEntry>,
     #[serde(default)]
     pub(super) config: Sections,
@@ -60,6 +63,7 @@ pub(super) struct DatacenterEntry {
     pub(super) name: String,
     #[serde(default)]
     pub(super) round_trip_ms: BTreeMap<String, RoundTrip>,
+    pub(super) archive: Option<String>,
     pub(super) client_address: Option<Host>,
     pub(super) machine: Option<Host>,
     /// The spans give the order in the file.
