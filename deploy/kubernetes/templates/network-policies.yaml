@@ -92,11 +92,12 @@ spec:
 {{- $port := regexFind ":[0-9]+$" . | trimPrefix ":" | default (ternary 443 80 (contains "=https:" .)) }}
 {{- $egress = append $egress (dict "ports" (list (dict "port" (int $port)))) }}
 {{- end }}
+{{- if not $.Values.archive.credentialsSecretName }}
+{{- /* The ports of GKE's metadata server, and of the agent of EKS Pod Identity. Other identities need only port 443. */}}
+{{- $services := dict "gs" (dict "169.254.169.254" 80 "169.254.169.252" 988) "s3" (dict "169.254.170.23" 80) }}
+{{- range $address, $port := get $services (substr 0 2 .) | default dict }}
+{{- $egress = append $egress (dict "to" (list (dict "ipBlock" (dict "cidr" (printf "%s/32" $address)))) "ports" (list (dict "port" $port))) }}
 {{- end }}
-{{- if not .Values.archive.credentialsSecretName }}
-{{- range $address, $ports := dict "169.254.169.254" (list 80) "169.254.169.252" (list 987 988) "169.254.170.23" (list 80) }}
-{{- $range := dict "port" (first $ports) "endPort" (last $ports) }}
-{{- $egress = append $egress (dict "to" (list (dict "ipBlock" (dict "cidr" (printf "%s/32" $address)))) "ports" (list $range)) }}
 {{- end }}
 {{- end }}
 ---

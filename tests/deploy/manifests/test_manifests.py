@@ -234,7 +234,7 @@ class Manifests(unittest.TestCase):
         accounts = {role: pod["spec"]["serviceAccountName"] for role, pod in pod_templates(nyc).items() if "serviceAccountName" in pod["spec"]}
         self.assertEqual(accounts, {"message-store": "nyc-stores"})
         self.assertEqual([found["metadata"]["annotations"] for found in nyc.of_kind("ServiceAccount")], [identity["annotations"]])
-        self.assertEqual(egress(nyc), [(False, 443), (False, 9000), (False, 80), (True, 987), (True, 80), (True, 80)])
+        self.assertCountEqual(egress(nyc), [(False, 443), (False, 9000), (False, 80), (True, 988), (True, 80), (True, 80)])
 
         nyc = render("nyc", json.dumps({"archive": archive | {"credentialsSecretName": "archive-credentials"}}))
         self.assertEqual(rules.check(nyc), [])

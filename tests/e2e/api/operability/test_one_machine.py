@@ -54,6 +54,12 @@ class Machines(Processes):
         lines = [line for line in self.json("status", check=False) if line.get("name") == store and line.get("error") == ""]
         return any(line["store"] and line["store"]["indexesMissing"] == line["store"]["recordsMissing"] == "0" for line in lines)
 
+    def share_archive(self):
+        """Moves the archive to a directory that stands in for an object store."""
+        (self.directory / "shared").mkdir()
+        self.cli("archive", "set", self.directory / "shared")
+        wait_until(lambda: "../archive" not in str(self.json("status", check=False)), PATIENCE)
+
     def move_away(self, datacenter):
         self.stop(datacenter)
         self.start_on("another", datacenter)
@@ -90,6 +96,7 @@ def test_datacenters_move_machines_under_load(tmp_path):
         cluster.launch(DATACENTERS, "map.toml").client(topic="old").push(*OLD)
         with Traffic(cluster.clients()) as traffic:
             traffic.wait_for_acks(100)
+            cluster.share_archive()
             for datacenter in ("sea", "mci"):
                 cluster.move_away(datacenter)
                 traffic.wait_for_acks(100)
