@@ -33,6 +33,7 @@ impl TopicOptions {
     /// Adds the limits that apply if they are not set.
     pub fn with_defaults(mut self) -> Self {
         self.retention_age = self.expiry_age().and_then(|age| age.try_into().ok());
+        self.local_retention_age = self.local_retention_age_or_default().try_into().ok();
         self.partitions = self.partition_count().get();
         if self.is_compacted() {
             self.tombstone_retention = self.tombstone_age().try_into().ok();

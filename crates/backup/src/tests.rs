@@ -633,6 +633,9 @@ async fn export_and_import_round_trip() {
         tombstone_retention: Some(prost_types::Duration { seconds: 9, nanos: 0 }),
         compaction_lag_min: Some(prost_types::Duration { seconds: 10, nanos: 0 }),
         compaction_lag_max: Some(prost_types::Duration { seconds: 11, nanos: 0 }),
+        local_retention_age: Some(prost_types::Duration::default()),
+        local_retention_bytes: 12,
+        keep_local: true,
         ..Default::default()
     };
     cluster.topic("orders").options = options.clone();

@@ -244,6 +244,7 @@ pub(crate) fn topic_message(id: TopicId, name: &str, options: &[u8]) -> v1::Topi
 
 #[cfg(test)]
 mod tests {
+    use trunkline_types::archive::{ArchiveState, ArchivedObject, ENTRY_OBJECTS_MAX, ObjectDigest};
     use trunkline_types::limits::PEER_NUMBER_MAX;
     use trunkline_types::{Incarnation, Lane, NodeId, Ordinal};
 
@@ -338,6 +339,27 @@ mod tests {
         };
         let id = log_id(log()).unwrap();
         assert_eq!(store_progress(lacking).unwrap().incomplete, [(id, Sequence(2))].into());
+    }
+
+    #[test]
+    fn largest_archive_event_fits_its_estimate() {
+        let (max, id) = (u64::MAX, MessageId(u64::MAX));
+        let object = ArchivedObject {
+            serial: max,
+            first: id,
+            end: id,
+            digest: ObjectDigest([1; 16]),
+            bytes: max,
+            footer_bytes: u32::MAX,
+            message_bytes: max,
+            commit_time_max_ms: max,
+            timestamp_max_ms: Some(max),
+        };
+        let state = ArchiveState { next_serial: max, earliest: id, below: id };
+        for count in [0, ENTRY_OBJECTS_MAX] {
+            let event = OrderEvent::Archived { topic: TopicId(max), state, objects: vec![object; count] };
+            assert!(encode_event(&event).encoded_len() < event.bytes(), "{count} objects");
+        }
     }
 
     #[test]

@@ -407,6 +407,7 @@ fn partition_ranges(state: &GroupState, topic: TopicId) -> Vec<PartitionRange> {
         compaction: partition.compacted().map(Into::into),
         next_id: partition.next_id.0,
         open_from: open_from(state, partition),
+        archived_below: partition.archive().first().map_or(0, |_| partition.earliest_id.0),
         delayed_messages: topics.delayed_messages(partition.id),
     });
     ranges.collect()

@@ -19,7 +19,7 @@ pub struct OptionFlags {
     /// Compress the messages that are pushed from now on, unless their producers have compressed them [initially: none]
     #[arg(long, value_enum, value_name = "ALGORITHM")]
     compression: Option<CompressionArg>,
-    /// The number of partitions. Each is an ordered log that must fit on one disk. Raising it moves most keys to another
+    /// The number of partitions. Each is an ordered log. Raising it moves most keys to another
     /// partition, and cannot be undone [initially: 1]
     #[arg(long, value_name = "N", value_parser = partition_count)]
     partitions: Option<PartitionCount>,
@@ -42,6 +42,15 @@ pub struct OptionFlags {
     /// or --retention-bytes would delete it. 0 turns this off
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     retain_until_acknowledged: Option<Duration>,
+    /// Move messages from the disks to the object store at this age, if the cluster has one; 1 day unless it is set
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    local_retention_age: Option<Duration>,
+    /// Move the oldest messages to the object store when a partition has more than this size on disk. 0 means no limit
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    local_retention_bytes: Option<u64>,
+    /// Whether to stop moving messages to the object store, even if the disks fill up
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    keep_local: Option<bool>,
     /// The time to live of messages that are pushed from now on without --ttl. Subscriptions skip a message once it
     /// has passed. 0 turns this off
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
@@ -84,6 +93,9 @@ impl OptionFlags {
             ("kafka_local_acks", self.kafka_local_acks.is_some()),
             ("retention_bytes", self.retention_bytes.is_some()),
             ("retain_until_acknowledged", self.retain_until_acknowledged.is_some()),
+            ("local_retention_age", self.local_retention_age.is_some()),
+            ("local_retention_bytes", self.local_retention_bytes.is_some()),
+            ("keep_local", self.keep_local.is_some()),
             ("default_ttl", self.default_ttl.is_some()),
             ("cleanup_policy", self.cleanup_policy.is_some()),
             ("tombstone_retention", self.tombstone_retention.is_some()),
@@ -112,6 +124,9 @@ impl OptionFlags {
             retain_forever: self.retain_forever,
             retention_bytes: self.retention_bytes.unwrap_or_default(),
             retain_until_acknowledged: unless_zero(self.retain_until_acknowledged),
+            local_retention_age: self.local_retention_age,
+            local_retention_bytes: self.local_retention_bytes.unwrap_or_default(),
+            keep_local: self.keep_local.unwrap_or_default(),
             default_ttl: unless_zero(self.default_ttl),
             cleanup_policy: policy.into(),
             tombstone_retention: self.tombstone_retention,
@@ -132,6 +147,7 @@ pub(super) fn rows(options: &TopicOptions) -> Vec<(&'static str, String)> {
     let time = |time: Option<Duration>| time.map(|_| age(time_span(time).as_secs()));
     let (is_partitioned, is_compacted) = (options.partitions > 1, options.is_compacted());
     let (size, scope) = (options.retention_bytes, if is_partitioned { " per partition" } else { "" });
+    let local_size = options.local_retention_bytes;
     let retention = options.expiry_age().map_or_else(|| "forever".to_owned(), |limit| age(limit.as_secs()));
     let policy =
         if options.cleanup_policy() == CleanupPolicy::Compact { "compact" } else { "compact,delete" };
@@ -144,6 +160,9 @@ pub(super) fn rows(options: &TopicOptions) -> Vec<(&'static str, String)> {
         ("retention age", Some(retention)),
         ("retention size", (size > 0).then(|| format!("{size} bytes{scope}"))),
         ("retention if unacknowledged", time(options.retain_until_acknowledged)),
+        ("local retention age", time(options.local_retention_age)),
+        ("local retention size", (local_size > 0).then(|| format!("{local_size} bytes{scope}"))),
+        ("keep local", options.keep_local.then(|| "yes".to_owned())),
         ("cleanup policy", is_compacted.then(|| policy.to_owned())),
         ("tombstone retention", is_compacted.then(|| age(options.tombstone_age().as_secs()))),
         ("minimum compaction lag", time(options.compaction_lag_min).filter(|_| is_compacted)),

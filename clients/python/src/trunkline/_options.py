@@ -22,6 +22,9 @@ class TopicOptions(TypedDict, total=False):
     retention_bytes: Older messages expire when a partition exceeds this size. Defaults to no limit.
     retain_until_acknowledged: Keeps unacknowledged messages up to this age.
     retain_within_limits: Makes `retain_until_acknowledged` yield to `retention_bytes` and to quotas.
+    local_retention_age: The age at which messages move to the object store, if the cluster has one. Defaults to 1 day.
+    local_retention_bytes: Older messages move there when a partition has more on disk. Defaults to no limit.
+    keep_local: No further messages move to the object store.
     declared_lost_below: Lets readers skip the messages below this ID that are corrupt on every replica.
     partitions_lost_below: The same for the partitions from 1 on, by partition.
     default_ttl: The TTL of messages that are pushed without one.
@@ -45,6 +48,9 @@ class TopicOptions(TypedDict, total=False):
     retention_bytes: int | None
     retain_until_acknowledged: Seconds | None
     retain_within_limits: bool | None
+    local_retention_age: Seconds | None
+    local_retention_bytes: int | None
+    keep_local: bool | None
     declared_lost_below: int | None
     partitions_lost_below: Mapping[int, int] | None
     default_ttl: Seconds | None

@@ -287,7 +287,7 @@ impl OrderEvent {
     }
 
     /// Returns an upper bound on the event's wire size in bytes.
-    pub(super) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         EVENT_BYTES
             + match self {
                 Self::TopicCreated { name, options, .. } => name.len() + options.len(),

@@ -15,18 +15,16 @@ use crate::call::Call;
 use crate::error::Operation;
 use crate::fetch::{READ_COMMITTED, bounded, native_partition, not_leader, offset_of};
 
-/// Each negative timestamp, with its first version and its lookup. Without tiered storage, the first local offset (-4) is the
-/// earliest one.
+/// Each negative timestamp, with its first version and its lookup.
 const SPECIAL_TIMESTAMPS: [(i64, i16, IdQueryKind); 6] = [
     (-1, 0, IdQueryKind::Next),
     (-2, 0, IdQueryKind::Earliest),
     (-3, 7, IdQueryKind::HighestTimestamp),
-    (-4, 8, IdQueryKind::Earliest),
-    (LAST_TIERED, 9, IdQueryKind::Earliest),
-    (FIRST_PENDING_UPLOAD, 11, IdQueryKind::Earliest),
+    (-4, 8, IdQueryKind::EarliestLocal),
+    (-5, 9, IdQueryKind::LastArchived),
+    (FIRST_PENDING_UPLOAD, 11, IdQueryKind::LastArchived),
 ];
-// These select no offset (KIP-1005, KIP-1023). Their lookup only checks the partition.
-const LAST_TIERED: i64 = -5;
+/// Selects the offset after the last archived one, or none if no record is archived (KIP-1023).
 const FIRST_PENDING_UPLOAD: i64 = -6;
 
 /// An entry of the request that needs a lookup.
@@ -109,8 +107,8 @@ fn query(lookup: &Lookup<'_>) -> v1::IdQuery {
 fn fill(result: &mut ListOffsetsResult, call: &Call, lookup: &Lookup<'_>, found: &v1::FoundId) {
     if let Some(error) = &found.error {
         result.error_code = call.fail(&status::from_message(error), Operation::Read).code;
-    } else if found.id > 0 && !matches!(lookup.entry.timestamp, LAST_TIERED | FIRST_PENDING_UPLOAD) {
-        result.offset = offset_of(found.id);
+    } else if found.id > 0 {
+        result.offset = offset_of(found.id) + i64::from(lookup.entry.timestamp == FIRST_PENDING_UPLOAD);
         if matches!(lookup.kind, IdQueryKind::Timestamp | IdQueryKind::HighestTimestamp) {
             result.timestamp = found.timestamp_ms.cast_signed();
         }
@@ -128,6 +126,9 @@ mod tests {
     fn found(query: &v1::IdQuery) -> v1::FoundId {
         let (id, timestamp_ms) = match query.kind() {
             IdQueryKind::Earliest => (3, 0),
+            IdQueryKind::EarliestLocal => (7, 0),
+            IdQueryKind::LastArchived if query.partition == 9 => (0, 0),
+            IdQueryKind::LastArchived => (6, 0),
             IdQueryKind::Next => (10, 0),
             _ if query.timestamp_ms > 500 => (0, 0),
             _ => (5, 500),
@@ -141,8 +142,9 @@ mod tests {
         let none = ErrorCode::NONE;
         let cases = [
             ((0, -2), (none, 2, -1)),
-            ((7, -4), (none, 2, -1)),
-            ((8, -5), (none, -1, -1)),
+            ((7, -4), (none, 6, -1)),
+            ((8, -5), (none, 5, -1)),
+            ((9, -5), (none, -1, -1)),
             ((1, -6), (ErrorCode::UNSUPPORTED_VERSION, -1, -1)),
             ((2, -1), (none, 9, -1)),
             ((3, -1), (ErrorCode::INVALID_REQUEST, -1, -1)),
@@ -152,19 +154,27 @@ mod tests {
             ((6, 501), (none, -1, -1)),
             ((-1, -1), (ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, -1, -1)),
         ];
+        assert_results(10, &cases).await;
+        assert_results(11, &[((8, -6), (none, 6, -1)), ((9, -6), (none, -1, -1))]).await;
+    }
+
+    /// The partition and the timestamp of an entry, and the error, the offset and the timestamp of its result.
+    type Case = ((i32, i64), (ErrorCode, i64, i64));
+
+    async fn assert_results(version: i16, cases: &[Case]) {
         let router = Router::new().unary(log_service::FIND_IDS, |_, request: v1::FindIdsRequest| {
             ready(Ok(v1::FindIdsResponse { results: request.queries.iter().map(found).collect() }))
         });
-        let entries = cases.map(|((index, timestamp), _)| ListOffsetsPartition {
+        let entries = cases.iter().map(|&((index, timestamp), _)| ListOffsetsPartition {
             index,
             timestamp,
             ..Default::default()
         });
-        let topics = vec![Topic::new("t", entries.to_vec())];
+        let topics = vec![Topic::new("t", entries.collect())];
         let request = ListOffsetsRequest { topics, ..Default::default() };
-        let response = list_offsets(&Call::for_test(router, 10), request).await;
+        let response = list_offsets(&Call::for_test(router, version), request).await;
         let results = response.topics[0].partitions.iter();
         let results = results.map(|result| (result.error_code, result.offset, result.timestamp));
-        assert_eq!(Vec::from_iter(results), cases.map(|(_, expected)| expected));
+        assert_eq!(Vec::from_iter(results), Vec::from_iter(cases.iter().map(|(_, expected)| *expected)));
     }
 }

@@ -17,7 +17,8 @@ use trunkline_types::limits::{
 
 use self::table::{
     BATCH_BYTES_HIGHEST, BATCH_BYTES_MAX, CLEANUP_POLICY, COMPRESSION_TYPE, LAG_MAX_MS, LAG_MIN_MS,
-    RECORD_BYTES_MAX, RETENTION_BYTES, RETENTION_MS, TOMBSTONE_MS, check_honored, items, lookup,
+    LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, RECORD_BYTES_MAX, REMOTE_COPY_DISABLE, REMOTE_STORAGE_ENABLE,
+    RETENTION_BYTES, RETENTION_MS, TOMBSTONE_MS, check_honored, items, lookup,
 };
 pub(crate) use self::table::{Kind, LOCAL_ACKS, SETTINGS};
 
@@ -82,6 +83,7 @@ impl Settings {
         }
         for (name, implied_bytes, bytes) in [
             (RETENTION_BYTES, implied.retention_bytes, options.retention_bytes),
+            (LOCAL_RETENTION_BYTES, implied.local_retention_bytes, options.local_retention_bytes),
             (RECORD_BYTES_MAX, implied.message_bytes_max, options.message_bytes_max),
         ] {
             if implied_bytes != bytes {
@@ -89,6 +91,7 @@ impl Settings {
             }
         }
         for (name, implied_time, time) in [
+            (LOCAL_RETENTION_MS, implied.local_retention_age, options.local_retention_age),
             (TOMBSTONE_MS, implied.tombstone_retention, options.tombstone_retention),
             (LAG_MIN_MS, implied.compaction_lag_min, options.compaction_lag_min),
             (LAG_MAX_MS, implied.compaction_lag_max, options.compaction_lag_max),
@@ -100,6 +103,10 @@ impl Settings {
         if implied.compression != options.compression {
             let named = COMPRESSIONS[1..].iter().find(|(_, known)| *known == options.compression());
             settings.put(COMPRESSION_TYPE, named.map(|(name, _)| (*name).to_owned()));
+        }
+        if implied.keep_local != options.keep_local {
+            settings.put(REMOTE_STORAGE_ENABLE, options.keep_local.then(|| "false".to_owned()));
+            settings.put(REMOTE_COPY_DISABLE, None);
         }
         if implied.kafka_local_acks != options.kafka_local_acks {
             settings.put(LOCAL_ACKS, options.kafka_local_acks.then(|| "true".to_owned()));
@@ -190,6 +197,13 @@ impl Settings {
             retention_age: age
                 .and_then(|age| age.clamp(RETENTION_AGE_MIN, RETENTION_AGE_MAX).try_into().ok()),
             retention_bytes: bytes.map_or(0, |bytes| bytes.clamp(RETENTION_BYTES_MIN, RETENTION_BYTES_MAX)),
+            // A negative local limit means that of the retention, or none. Either way, it moves no record.
+            local_retention_age: self
+                .own(LOCAL_RETENTION_MS)
+                .and_then(|_| clamped(self.number(LOCAL_RETENTION_MS).unwrap_or(u64::MAX))),
+            local_retention_bytes: own_number(LOCAL_RETENTION_BYTES)
+                .map_or(0, |bytes| bytes.clamp(1, RETENTION_BYTES_MAX)),
+            keep_local: self.keeps_local(),
             message_bytes_max: own_number(RECORD_BYTES_MAX).map_or(0, |bytes| bytes.min(PAYLOAD_BYTES_MAX)),
             compression: self.compression().unwrap_or_default().into(),
             kafka_local_acks,
@@ -203,8 +217,13 @@ impl Settings {
     pub(crate) fn update_mask(&self, old: &Self) -> Vec<String> {
         let mut paths = BTreeSet::new();
         for (name, ..) in SETTINGS {
-            let is_retention = name == RETENTION_MS || name == RETENTION_BYTES;
-            if self.own(name) != old.own(name) || (is_retention && self.deletes() != old.deletes()) {
+            let is_affected_by_another = match name {
+                RETENTION_MS | RETENTION_BYTES => self.deletes() != old.deletes(),
+                // A stored value that the native option has overridden must not apply again.
+                REMOTE_STORAGE_ENABLE | REMOTE_COPY_DISABLE => self.keeps_local() != old.keeps_local(),
+                _ => false,
+            };
+            if self.own(name) != old.own(name) || is_affected_by_another {
                 paths.insert(format!("kafka_settings.{name}"));
                 paths.extend(option_of(name).map(str::to_owned));
             }
@@ -250,6 +269,10 @@ impl Settings {
         self.has_policy("delete")
     }
 
+    fn keeps_local(&self) -> bool {
+        self.value(REMOTE_STORAGE_ENABLE) == "false" || self.value(REMOTE_COPY_DISABLE) == "true"
+    }
+
     fn has_policy(&self, policy: &str) -> bool {
         items(self.value(CLEANUP_POLICY)).any(|item| item == policy)
     }
@@ -285,6 +308,9 @@ fn option_of(setting: &str) -> Option<&'static str> {
         LAG_MAX_MS => Some("compaction_lag_max"),
         RETENTION_MS => Some("retention_age"),
         RETENTION_BYTES => Some("retention_bytes"),
+        LOCAL_RETENTION_MS => Some("local_retention_age"),
+        LOCAL_RETENTION_BYTES => Some("local_retention_bytes"),
+        REMOTE_STORAGE_ENABLE | REMOTE_COPY_DISABLE => Some("keep_local"),
         RECORD_BYTES_MAX => Some("message_bytes_max"),
         COMPRESSION_TYPE => Some("compression"),
         LOCAL_ACKS => Some("kafka_local_acks"),

@@ -66,6 +66,8 @@ impl IdFinder<'_> {
         };
         let found = match query.kind() {
             IdQueryKind::Earliest => Some((ids.start, 0)),
+            IdQueryKind::EarliestLocal => Some((ids.start.max(MessageId(range.archived_below)), 0)),
+            IdQueryKind::LastArchived => Some((MessageId(range.archived_below.saturating_sub(1)), 0)),
             IdQueryKind::Next | IdQueryKind::Unspecified => Some((next, 0)),
             IdQueryKind::NextStable => Some((stable, 0)),
             IdQueryKind::Timestamp => search.first_at(target.partition, ids, query.timestamp_ms).await?,

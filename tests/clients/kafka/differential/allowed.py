@@ -53,13 +53,19 @@ ALLOWED = {
     "automatic creation": Difference("Metadata", "automatically created"),
     "replication factor": Difference("CreateTopics", "replication factor"),
     "defaults of a new topic": Difference(
-        "CreateTopics", "defaults", ("*/replication_factor", "*/value"), both_are((1, 3), ("604800000", "8640000000"), ("2147483639", "100000000"))
+        "CreateTopics",
+        "defaults",
+        ("*/replication_factor", "*/value"),
+        both_are((1, 3), ("604800000", "8640000000"), ("2147483639", "100000000"), ("-2", "86400000"), ("false", "true")),
     ),
     "partition limit": Difference("CreateTopics", "1,024"),
     "similar names": Difference("CreateTopics", "`.` and `_`"),
     "ID of a deleted topic": Difference("DeleteTopics", "omits", ("*/topic_id",), ours_is(None)),
     "growing a compacted topic": Difference("CreatePartitions", "compacted"),
     "default retention": Difference("DescribeConfigs", "default", ("*/retention.ms/value",), ours_is("8640000000")),
+    "default tiering": Difference(
+        "DescribeConfigs", "default", ("*/local.retention.ms/value", "*/remote.storage.enable/value"), both_are(("-2", "86400000"), ("false", "true"))
+    ),
     "default record limit": Difference("DescribeConfigs", "default", ("*/max.decompressed.message.bytes/value",), ours_is("100000000")),
     "synonyms": Difference("DescribeConfigs", "synonym"),
     "log directory": Difference("DescribeLogDirs", "directory", ("*/log_dir", "*/partition_size", "*/total_bytes", "*/usable_bytes")),

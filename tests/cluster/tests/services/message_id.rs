@@ -1,5 +1,6 @@
 //! The voters of the ordering groups. The tests take the place of the stores, and script their sessions.
 
+mod archive;
 mod changes;
 mod cluster;
 mod commit_clock;

@@ -31,6 +31,9 @@ TOPIC = {
     "tombstone_retention": ("60s", "120s", "--tombstone-retention 2m"),
     "compaction_lag_min": ("60s", "120s", "--compaction-lag-min 2m"),
     "compaction_lag_max": ("600s", "1200s", "--compaction-lag-max 20m"),
+    "local_retention_age": ("60s", "120s", "--local-retention-age 2m"),
+    "local_retention_bytes": ("1000", "2000", "--local-retention-bytes 2000"),
+    "keep_local": (True, False, "--keep-local=false"),
 }
 SUBSCRIPTION = {
     "start": ({"earliest": {}}, {"earliest": {}}, None),
@@ -180,6 +183,9 @@ def test_kafka_keeps_what_other_apis_have_set(shared, topic):
             ("delete.retention.ms", "120000", "tombstone_retention"),
             ("min.compaction.lag.ms", "120000", "compaction_lag_min"),
             ("max.compaction.lag.ms", "1200000", "compaction_lag_max"),
+            ("local.retention.ms", "120000", "local_retention_age"),
+            ("local.retention.bytes", "2000", "local_retention_bytes"),
+            ("remote.storage.enable", "true", "keep_local"),
             ("trunkline.local.acks", "false", "kafka_local_acks"),
         ]:
             for alter, others in ((broker.alter, {}), (broker.replace_settings, {"segment.ms": "1000"})):

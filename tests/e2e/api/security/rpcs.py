@@ -310,6 +310,7 @@ class Target:
             **dict.fromkeys(["OrderService/GetReleases", "OrderService/Release"], {"topic_id": self.topic_id | 1 << 63}),
             "OrderService/CancelDelayed": {"topic_id": self.topic_id | 1 << 63, "all": True},
             "OrderService/Compact": {"topic_id": self.topic_id, "plan": {}},
+            "OrderService/Archive": {"topic_id": self.topic_id},
             "OrderService/AdvanceTransaction": {"group": ORDERING_GROUP, "advance": {"key": 1, "number": 1}},
             "OrderService/ListOpenTransactions": {"group": ORDERING_GROUP},
             "OrderService/FindTopic": {"name": self.topic},

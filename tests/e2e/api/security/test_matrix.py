@@ -47,7 +47,7 @@ INTERNAL = {
         ("BeginRestore RestoreProducers FinishRestore ListProducers CancelDelayed", {POP}),
         ("FindTopic", {PUSH, POP, POSITION, STORE}),
         ("GetReleases", {POP, STORE}),
-        ("Release Compact", {STORE}),
+        ("Release Compact Archive", {STORE}),
         ("AdvanceTransaction", {POSITION}),
         ("ListOpenTransactions", {POP}),
     ),

@@ -1,5 +1,6 @@
 //! The names, types, defaults and ranges of [Kafka's topic settings](https://kafka.apache.org/documentation/#topicconfigs), as
-//! of Kafka 4.4. The defaults of `retention.ms` and `max.decompressed.message.bytes` are Trunkline's.
+//! of Kafka 4.4. The defaults of `retention.ms`, `local.retention.ms`, `remote.storage.enable` and `max.decompressed.message.bytes`
+//! are Trunkline's.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +9,10 @@ use self::Kind::{Boolean, Choice, GzipLevel, Int, Long, Policies, Ratio, Replica
 pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const RETENTION_BYTES: &str = "retention.bytes";
 pub(super) const RETENTION_MS: &str = "retention.ms";
+pub(super) const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
+pub(super) const LOCAL_RETENTION_MS: &str = "local.retention.ms";
+pub(super) const REMOTE_COPY_DISABLE: &str = "remote.log.copy.disable";
+pub(super) const REMOTE_STORAGE_ENABLE: &str = "remote.storage.enable";
 pub(super) const TOMBSTONE_MS: &str = "delete.retention.ms";
 pub(super) const LAG_MIN_MS: &str = "min.compaction.lag.ms";
 pub(super) const LAG_MAX_MS: &str = "max.compaction.lag.ms";
@@ -37,8 +42,8 @@ pub(crate) const SETTINGS: [(&str, Kind, &str); 38] = [
     ("follower.replication.throttled.replicas", Replicas, ""),
     ("index.interval.bytes", Int(0, i32::MAX), "4096"),
     ("leader.replication.throttled.replicas", Replicas, ""),
-    ("local.retention.bytes", Long(-2), "-2"),
-    ("local.retention.ms", Long(-2), "-2"),
+    (LOCAL_RETENTION_BYTES, Long(-2), "-2"),
+    (LOCAL_RETENTION_MS, Long(-2), "86400000"),
     (LAG_MAX_MS, Long(1), LONG_MAX),
     (RECORD_BYTES_MAX, Int(1, 2_147_483_639), "100000000"),
     (BATCH_BYTES_MAX, Int(0, i32::MAX), "1048588"),
@@ -51,9 +56,9 @@ pub(crate) const SETTINGS: [(&str, Kind, &str); 38] = [
     ("preallocate", Boolean, "false"),
     ("remote.copy.lag.bytes", Long(-1), "-1"),
     ("remote.copy.lag.ms", Long(-1), "0"),
-    ("remote.log.copy.disable", Boolean, "false"),
+    (REMOTE_COPY_DISABLE, Boolean, "false"),
     ("remote.log.delete.on.disable", Boolean, "false"),
-    ("remote.storage.enable", Boolean, "false"),
+    (REMOTE_STORAGE_ENABLE, Boolean, "true"),
     (RETENTION_BYTES, Long(i64::MIN), "-1"),
     (RETENTION_MS, Long(-1), "8640000000"),
     ("segment.bytes", Int(1_048_576, i32::MAX), "1073741824"),
@@ -81,7 +86,6 @@ pub(super) fn check_honored(name: &str, value: &str) -> Result<(), String> {
              everywhere"
                 .to_owned()
         }
-        "remote.storage.enable" if value == "true" => "must be false, because there is no tiered storage".to_owned(),
         BATCH_BYTES_MAX if exceeds(BATCH_BYTES_HIGHEST) => {
             format!("must be at most {BATCH_BYTES_HIGHEST}, because no larger Produce request is accepted")
         }

@@ -19,6 +19,10 @@ fn defaults_are_valid_and_are_those_of_the_options() {
     assert_eq!(all.check(), Ok(()));
     assert_eq!(all.options().expiry_age(), Some(RETENTION_AGE_DEFAULT));
     assert_eq!(all.options().message_bytes_max, PAYLOAD_BYTES_MAX);
+    let local = |options: TopicOptions| {
+        (options.local_retention_age_or_default(), options.local_retention_bytes, options.keep_local)
+    };
+    assert_eq!(local(all.options()), local(TopicOptions::default()));
     assert_eq!(Settings::default().options(), TopicOptions::default());
     assert_eq!(all.rules(), BatchRules { timestamp_after_ms_max: Some(3_600_000), ..BatchRules::default() });
 }
@@ -39,7 +43,8 @@ fn values_are_normalized_or_rejected() {
         ("no.such.setting", "1", None),
         ("min.insync.replicas", "2", Some("2")),
         ("min.insync.replicas", "3", None),
-        ("remote.storage.enable", "True", None),
+        (REMOTE_STORAGE_ENABLE, "True", Some("true")),
+        (LOCAL_RETENTION_MS, "-3", None),
         (BATCH_BYTES_MAX, "17825792", Some("17825792")),
         (BATCH_BYTES_MAX, "17825793", None),
     ] {
@@ -139,4 +144,56 @@ fn mask_names_only_the_affected_options() {
     let compacted = settings(&[(RETENTION_MS, "5000"), (CLEANUP_POLICY, "compact")]).update_mask(&old);
     assert_eq!(compacted[0], "cleanup_policy");
     assert_eq!(compacted[4..], ["retention_age", "retention_bytes"]);
+}
+
+#[test]
+fn local_retention_is_applied_and_reported_as_it_was_set() {
+    for (ms, bytes, expected) in [
+        ("5000", "7000", (Duration::from_secs(5), 7_000)),
+        ("0", "0", (Duration::ZERO, 1)),
+        ("-1", "-1", (RETENTION_AGE_MAX, 0)),
+        ("-2", "-2", (RETENTION_AGE_MAX, 0)),
+        ("9223372036854775807", "9223372036854775807", (RETENTION_AGE_MAX, RETENTION_BYTES_MAX)),
+    ] {
+        let set = settings(&[(LOCAL_RETENTION_MS, ms), (LOCAL_RETENTION_BYTES, bytes)]);
+        let options = set.options();
+        assert_eq!((options.local_retention_age_or_default(), options.local_retention_bytes), expected);
+        assert_eq!((set.check(), Settings::of(&options)), (Ok(()), set));
+    }
+}
+
+#[test]
+fn either_remote_setting_keeps_records_local() {
+    for (enable, disable_copy, expected) in
+        [("true", "false", false), ("true", "true", true), ("false", "false", true), ("false", "true", true)]
+    {
+        let set = settings(&[(REMOTE_STORAGE_ENABLE, enable), (REMOTE_COPY_DISABLE, disable_copy)]);
+        assert_eq!((set.options().keep_local, Settings::of(&set.options())), (expected, set));
+    }
+}
+
+#[test]
+fn native_local_retention_is_reported() {
+    let native = TopicOptions {
+        local_retention_age: Duration::from_secs(2).try_into().ok(),
+        local_retention_bytes: 9,
+        keep_local: true,
+        ..TopicOptions::default()
+    };
+    let expected =
+        [(LOCAL_RETENTION_MS, "2000"), (LOCAL_RETENTION_BYTES, "9"), (REMOTE_STORAGE_ENABLE, "false")];
+    assert_eq!(Settings::of(&native), settings(&expected));
+}
+
+#[test]
+fn overridden_remote_setting_does_not_return() {
+    let stored =
+        TopicOptions { keep_local: false, ..settings(&[(REMOTE_STORAGE_ENABLE, "false")]).options() };
+    let old = Settings::of(&stored);
+    assert_eq!(old, Settings::default());
+    let mask = settings(&[(REMOTE_COPY_DISABLE, "true")]).update_mask(&old);
+    assert_eq!(
+        mask,
+        ["kafka_settings.remote.log.copy.disable", "kafka_settings.remote.storage.enable", "keep_local"]
+    );
 }

@@ -34,7 +34,11 @@ impl Cluster {
     }
 
     pub(super) async fn with(options: Options) -> Self {
-        let map = MapBuilder::three_datacenters().buckets(8).groups(2, 1).build();
+        Self::with_map(MapBuilder::three_datacenters(), options).await
+    }
+
+    pub(super) async fn with_map(map: MapBuilder, options: Options) -> Self {
+        let map = map.buckets(8).groups(2, 1).build();
         let options = services::Options { message_id: options, ..Default::default() };
         let mut harness = Harness::new(Role::MessageId, map, options).await;
         harness.start_roles(&[Role::MessageId]).await;

@@ -7,7 +7,7 @@ use trunkline_wire::internal::session_request::Kind as Says;
 use trunkline_wire::internal::session_response::Kind;
 use trunkline_wire::internal::{
     Cutover, Digest, EntryEvents, GroupCursor, Heartbeat, LogProgress, OrderEvent, Report, SessionHello,
-    SessionRequest, SessionRequests, SessionResponses, StoreProgress,
+    SessionRequest, SessionRequests, SessionResponses, StoreProgress, TopicProgress,
 };
 
 use super::*;
@@ -130,6 +130,14 @@ impl ScriptedStore {
             ..StoreProgress::default()
         }))
         .await;
+    }
+
+    /// Reports that the store can read the IDs of a topic below `readable_end`.
+    pub(super) async fn report_readable(&self, topic_id: u64, readable_end: u64) {
+        let (group, event_index) = (self.group, self.applied);
+        let topics = vec![TopicProgress { topic_id, readable_end, ..TopicProgress::default() }];
+        self.send(Says::Progress(StoreProgress { group, event_index, topics, ..StoreProgress::default() }))
+            .await;
     }
 
     pub(super) async fn digest(&self, logs: &[(LogId, u64)]) {
