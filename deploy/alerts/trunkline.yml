@@ -402,6 +402,8 @@ groups:
         expr: >-
           trunkline_storage_unerased_age_seconds > 0.9 * trunkline_storage_erasure_deadline_seconds
           or max by (from) (trunkline_message_store_replication_lag_seconds) > scalar(min(trunkline_storage_erasure_deadline_seconds)) / 6
+          or trunkline_message_store_sweep_trimmed_age_seconds > scalar(min(trunkline_storage_erasure_deadline_seconds)) * 0.65
+          or trunkline_message_store_sweep_pending_age_seconds > scalar(min(trunkline_storage_erasure_deadline_seconds)) / 6
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -451,6 +453,42 @@ groups:
         annotations:
           summary: "No backup has succeeded for {{ $value | humanizeDuration }}"
           runbook_url: '{{ with query "trunkline:runbooks" }}{{ . | first | label "url" }}{{ end }}#trunklinebackupoverdue'
+      - alert: TrunklineArchiveLocationFails
+        expr: >-
+          max by (node) (trunkline_message_store_archive_location_failing) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.node }} cannot use an archive location"
+          runbook_url: '{{ with query "trunkline:runbooks" }}{{ . | first | label "url" }}{{ end }}#trunklinearchivelocationfails'
+      # A working archive uploads within minutes. A backlog that lasts has to shrink.
+      - alert: TrunklineArchiveBehind
+        expr: >-
+          sum by (node) (trunkline_message_store_archive_backlog_bytes) > 2^30
+          and sum by (node) (trunkline_message_store_archive_backlog_bytes) >= sum by (node) (trunkline_message_store_archive_backlog_bytes offset 1h)
+        for: 2h
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.node }} has {{ $value | humanize1024 }}B that should have been archived"
+          runbook_url: '{{ with query "trunkline:runbooks" }}{{ . | first | label "url" }}{{ end }}#trunklinearchivebehind'
+      # The time is 0 while the disk is not growing.
+      - alert: TrunklineArchiveFillsDisks
+        expr: >-
+          min by (node) (trunkline_message_store_archive_disk_full_seconds > 0) < 2 * 86400
+          and sum by (node) (trunkline_message_store_archive_backlog_bytes) > 2^30
+        for: 30m
+        labels: { severity: page }
+        annotations:
+          summary: "Archiving is behind, and the disk of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}"
+          runbook_url: '{{ with query "trunkline:runbooks" }}{{ . | first | label "url" }}{{ end }}#trunklinearchivefillsdisks'
+      - alert: TrunklineArchiveDamaged
+        expr: >-
+          sum by (node) (trunkline_message_store_archive_damaged_objects) > 0
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.node }} finds archived objects intact in no location"
+          runbook_url: '{{ with query "trunkline:runbooks" }}{{ . | first | label "url" }}{{ end }}#trunklinearchivedamaged'
       # Only the leader of group 0 reports a value above 0.
       - alert: TrunklineChangeStalled
         expr: >-

@@ -25,8 +25,8 @@ pub(super) struct Findings {
     pub(super) missing: Rows,
     /// The partitions that have objects with their next serial, and that serial.
     pub(super) uncommitted: BTreeMap<TopicId, u64>,
-    /// The number of objects whose partition the store does not know.
-    pub(super) unknown: u64,
+    /// The number of objects of each partition that the store does not know.
+    pub(super) unknown: BTreeMap<TopicId, u64>,
     /// Whether garbage remains, because a deletion has failed or another datacenter has not confirmed it.
     pub(super) has_garbage: bool,
 }
@@ -77,7 +77,7 @@ impl Listing<'_> {
             match verdict {
                 Verdict::Garbage => garbage.push(name),
                 Verdict::Uncommitted => findings.uncommitted.extend([(name.topic, name.serial)]),
-                Verdict::Unknown => findings.unknown += 1,
+                Verdict::Unknown => *findings.unknown.entry(name.topic).or_default() += 1,
                 Verdict::Needed(_) | Verdict::Undecided => {}
             }
         }

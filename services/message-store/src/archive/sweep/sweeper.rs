@@ -277,8 +277,16 @@ impl Sweeper {
 
     /// Remembers the unknown and the uncommitted objects of a listing.
     async fn note(&mut self, bucket: Bucket, findings: &Findings) -> Result<(), SweepError> {
-        self.unknown.remove(&bucket);
-        self.unknown.extend((findings.unknown > 0).then_some((bucket, findings.unknown)));
+        let (before, unknown) = (self.unknown.remove(&bucket), findings.unknown.values().sum());
+        self.unknown.extend((unknown > 0).then_some((bucket, unknown)));
+        // A single listing can be ahead of the store's events.
+        if before == Some(unknown) {
+            let parent = ObjectName::bucket_folder(self.context.rpc.locations.cluster(), bucket);
+            for (topic, objects) in &findings.unknown {
+                let folder = format!("{parent}/{:016x}", topic.0);
+                tracing::warn!(folder, objects, "the archive location has objects of an unknown topic");
+            }
+        }
         if !findings.uncommitted.is_empty() {
             let topics = findings.uncommitted.keys().copied().collect();
             for (topic, archive) in

@@ -213,10 +213,7 @@ async fn nothing_is_deleted_until_every_datacenter_that_is_not_lost_has_the_proo
     after_stall(&cluster, NYC).await;
     assert!(DATACENTERS.iter().all(|at| names(&cluster, at) == before));
 
-    let mut map = cluster.map.clone();
-    map.version += 1;
-    map.datacenters[2].lost = true;
-    cluster.set_map(map).await;
+    cluster.set_map(cluster.map.set_lost(&"sea".into(), true).unwrap().unwrap()).await;
     until(LONG, "the deletions", || names(&cluster, "nyc").is_empty()).await;
     assert_eq!(names(&cluster, "sea"), before);
 }
@@ -296,7 +293,7 @@ async fn damage_that_a_read_finds_is_repaired_before_the_next_pass() {
 
 /// Waits until `store` serves all messages from objects.
 async fn after_local_trim(cluster: &Cluster, store: &str) {
-    until(LONG, "the purge", || cluster.stat(store, "purged") >= MESSAGES as f64).await;
+    until(LONG, "the purge", || cluster.stat(store, "records_purged") >= MESSAGES as f64).await;
 }
 
 #[tokio::test(start_paused = true)]
