@@ -40,9 +40,9 @@ END
     done
 }
 
-# Starts a secured cluster. Later commands use mci, as the administrator.
+# start_cluster [FLAG...]: starts a secured cluster. Later commands use mci, as the administrator.
 start_cluster() {
-    trunkline dev --secure --wan real --data data --base-port "$base" &>trunkline.log &
+    trunkline dev --secure --wan real --data data --base-port "$base" "$@" &>trunkline.log &
     wait_for "the cluster runs" grep "Trunkline runs" trunkline.log
     export TRUNKLINE_CA=$PWD/data/ca.pem TRUNKLINE_TOKEN=$PWD/data/admin.token
     export TRUNKLINE_ENDPOINTS=mci=127.0.0.1:$((base + 101)) TRUNKLINE_ADMIN=127.0.0.1:$((base + 120))

@@ -17,7 +17,7 @@ from pathlib import Path
 from harness.client import Client
 from harness.cluster import DATACENTERS
 from harness.credentials import DAY
-from machines import DISK_BYTES, LIFETIME, NODES, STATEFUL
+from machines import DISK_BYTES, LIFETIME, NODES, STATEFUL, location
 from trunkline.v1.pop_pb2 import ConsumeRequest
 from workload import PRINCIPAL, TOKEN_SECONDS, TOPICS
 
@@ -145,6 +145,17 @@ class Faults:
         for flag in flags:
             flag.unlink()
 
+    def location_outage(self, rng):
+        """One datacenter's location is unreachable. A third of its objects are then missing, if it is that of nyc."""
+        directory = location(datacenter := rng.choice(DATACENTERS))
+        away = directory.rename(directory.with_suffix(".away"))
+        # Only one location ever loses objects, so that an intact copy remains without waiting for the repair.
+        lost = sorted(away.glob("*/*/*/*-*"))[::3] if datacenter == "nyc" else []
+        for path in lost:
+            path.unlink(missing_ok=True)
+        yield f"{datacenter}, which loses {len(lost)} objects"
+        away.rename(directory)
+
     def clock_jump(self, rng):
         some, two = some_nodes(rng), rng.sample(DATACENTERS, 2)
         nodes = rng.choice([some, [node for name in two for node in NODES if node.startswith(f"{name}-id")], NODES])
@@ -238,6 +249,7 @@ DAMAGING = ["flip_bit", "restore_directory", "lose_disk"]
 TRANSIENT = [
     *("kill", "pause", "isolate_datacenter", "isolate_node", "cut_link", "drop_one_way"),
     *("power_cut_node", "power_cut_datacenter", "power_cut_all", "full_disk", "slow_disk", "clock_jump", "unread_streams"),
+    "location_outage",
 ]
 # This many consecutive rounds contain every kind of fault.
 ROUNDS_PER_CYCLE = len(DAMAGING)

@@ -12,6 +12,7 @@ import subprocess
 import threading
 from pathlib import Path
 
+from harness.archive import QUICK, archive_flags
 from harness.cluster import DATACENTERS, Processes, faketime_env
 from harness.credentials import SERVER, Authority, Certs
 
@@ -35,6 +36,8 @@ response-bytes-max = "32MiB"
 """
 # Faults then interrupt the packing of the journal. The previous release lacks this setting.
 JOURNAL_SETTINGS = '[message-store]\njournal-bytes = "256KiB"\n'
+# Every disk counts as nearly full, so all topics are archived within seconds, whatever their local retention.
+ARCHIVE_SETTINGS = QUICK | {"object-bytes-min": "16KiB", "disk-fill-percent": 1, "sweep-interval": "10s"}
 
 
 class CommandError(Exception):
@@ -45,6 +48,10 @@ def run(*command, input=None):
     done = subprocess.run(command, input=input, capture_output=True, text=True)
     if done.returncode:
         raise CommandError(f"`{' '.join(map(str, command))}` failed: {done.stderr.strip()}")
+
+
+def location(datacenter):
+    return Path(f"/run/archive-{datacenter}")
 
 
 def subnet(node):
@@ -123,6 +130,8 @@ class Machines(Processes):
     """The processes, and the faults that are in effect. Hold `lock` to change either."""
 
     ROLES = ROLES
+    # False if the stores start with the previous release, which cannot archive.
+    archives = True
 
     def __init__(self, directory, recorder):
         run("mount", "-t", "tmpfs", "tmpfs", "/run")
@@ -161,7 +170,15 @@ class Machines(Processes):
         public = Authority.generate().issue(self.directory / "public", "chaos", [f"{subnet(node)}.2" for node in NODES], [SERVER])
         for node in NODES:
             self.flags[node] += [f"--set=tls.public-cert={public / 'tls.crt'}", f"--set=tls.public-key={public / 'tls.key'}"]
+            if self.archives and "store" in node:
+                self.flags[node] += [f"--set=archive.key-file={self.certs.path}/message-store/archive.key", *archive_flags(ARCHIVE_SETTINGS)]
         self.ca = public / "ca.pem"
+
+    def start_archiving(self):
+        """Gives each datacenter a location in a directory that all nodes share."""
+        for datacenter in DATACENTERS:
+            location(datacenter).mkdir()
+        self.cli("archive", "set", *(f"{datacenter}={location(datacenter)}" for datacenter in DATACENTERS))
 
     def certs_command(self, *arguments):
         """Backdates the certificates and tokens, so that they are valid at every time to which a clock jumps."""

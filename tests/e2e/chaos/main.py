@@ -16,6 +16,7 @@ import checker
 import history
 import report
 import rolling_upgrade
+from harness.archive import archive_status
 from harness.cluster import DATACENTERS, ROOT
 from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
 from group_workload import GroupWorkload
@@ -149,11 +150,17 @@ def main():
         print(f"The chaos test needs XFS, loop devices, veth and nftables in the kernel: {error}", file=sys.stderr)
         return 2
     with machines:
-        machines.binary = old or machines.binary
+        machines.binary, machines.archives = old or machines.binary, not old
         # With two Raft groups of each kind, a transaction has several participants.
         machines.launch(settings=SETTINGS + (rolling_upgrade.SETTINGS if old else JOURNAL_SETTINGS), secure=True, kafka=True, groups=2)
+        if machines.archives:
+            machines.start_archiving()
         run = Run(machines, arguments.seed)
         run.execute(rolling_upgrade.RollingUpgrade(run, old).execute if old else lambda: run.inject_rounds(arguments.minutes))
+        if machines.archives:
+            archived = archive_status(machines)
+            run.log(f"{archived['objects']} objects with {archived['archivedBytes']} bytes are archived")
+            assert int(archived["objects"]) > 0, "nothing was archived"
 
     recorded = checker.History(history.load(output / "history.jsonl"))
     violations = checker.check(recorded)

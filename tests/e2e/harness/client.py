@@ -11,7 +11,7 @@ import grpc
 import pytest
 from harness.credentials import PLAINTEXT
 from google.rpc import code_pb2, error_details_pb2, status_pb2
-from trunkline.v1 import pop_pb2, pop_pb2_grpc, push_pb2, push_pb2_grpc, topic_pb2, topic_pb2_grpc
+from trunkline.v1 import log_pb2, log_pb2_grpc, pop_pb2, pop_pb2_grpc, push_pb2, push_pb2_grpc, topic_pb2, topic_pb2_grpc
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 from trunkline.v1.pop_pb2 import ACK_MODE_EXPLICIT
 
@@ -32,6 +32,7 @@ SERVICES = [
     (pop_pb2, pop_pb2_grpc.PopServiceStub),
     (push_pb2, push_pb2_grpc.PushServiceStub),
     (topic_pb2, topic_pb2_grpc.TopicServiceStub),
+    (log_pb2, log_pb2_grpc.LogServiceStub),
 ]
 
 

@@ -10,6 +10,7 @@ import pytest
 pytest.register_assert_rewrite("harness.client", "harness.cluster", "harness.kafka", "harness.traffic", "harness.web")
 
 from harness.cluster import Dev, Processes  # noqa: E402
+from harness.object_store import Seaweed  # noqa: E402
 from harness.receiver import Receiver  # noqa: E402
 from harness.web import ORIGIN  # noqa: E402
 
@@ -94,6 +95,13 @@ def small_disk(tmp_path):
         pytest.skip("needs permission to mount a tmpfs")
     yield disk
     subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+@pytest.fixture(scope="module")
+def seaweed(tmp_path_factory):
+    """An S3 server, shared by the tests of one file."""
+    with Seaweed(tmp_path_factory.mktemp("seaweed")) as server:
+        yield server.launch()
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Compresses 100 days of three stores into one run, and checks that their use of resources levels off.
 
-The load is about 3 MB/s to 88 topics that expire, are compacted or are deleted, of which a little over 1 GB is retained. The test fails if
-a store exceeds its disk bound, a series keeps growing, a scrub finds damage, a retained message is missing or changed, a
+The load is about 3 MB/s to 88 topics that expire, are compacted or are deleted, of which a little over 1 GB is retained. Messages are archived
+after three days. The test fails if a store or a location exceeds its bound, a series keeps growing, a scrub finds damage, a retained message is missing or changed, a
 message expires early, or more than a fifth of the pushes are skipped. An hour needs 5 GB of disk and an otherwise idle
 machine, because RocksDB compacts at the lowest CPU priority.
 """
@@ -24,6 +24,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from harness.archive import archive_status, first_local_id
 from harness.client import MIB, ApiError, seconds, wait_until
 from harness.cluster import BINARY, DATACENTERS, file_sizes
 from harness.measurement import MB, PATIENCE, Stores, argument_parser, disk_bound, log, new_cluster, payload
@@ -33,7 +34,7 @@ from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 DAYS = 100
 # The first store never restarts, so that a memory leak can show. The second restarts often, and the third is away once.
 STEADY, RESTARTED, ABSENT = STORES = [f"{datacenter}-store1" for datacenter in DATACENTERS]
-RESTART_DAYS, DELETION_DAYS, ABSENCE = 3, 3, (55, 70)
+RESTART_DAYS, DELETION_DAYS, LOCAL_DAYS, ABSENCE = 3, 3, 3, (55, 70)
 # Seconds after its catch-up during which the absent store may still hold the messages that expired meanwhile.
 RECLAIM_GRACE = 60
 PUSHES_PER_SECOND, BATCH, PRODUCERS = 16, 32, 4
@@ -42,8 +43,9 @@ LARGE_BYTES, LARGE_INTERVAL = 3_000_000, 10
 EARLY, LATE, GROWTH = (35, 55), (80, 100), 1.2
 Series = collections.namedtuple("Series", "title unit tolerance")
 SERIES = {
-    "live": Series("live data, MB", MB, 32 * MB),
+    "live": Series("live data on the disks, MB", MB, 32 * MB),
     "disk": Series("disk usage, MB", MB, 32 * MB),
+    "location": Series("objects in the location, MB", MB, 32 * MB),
     "memory": Series("resident memory, MB", MB, 32 * MB),
     "files": Series("files", 1, 10),
     "index": Series("index size, MB", MB, 4 * MB),
@@ -53,6 +55,14 @@ SERIES = {
 SETTINGS = """
 [message-store]
 record-cache-bytes = "32MiB"
+[message-store.archive]
+cache-bytes = "16MiB"
+object-bytes = "4MiB"
+object-bytes-min = "256KiB"
+takeover-delay = "{day_ms}ms"
+sweep-interval = "{day_ms}ms"
+[archive]
+key-file = "{key_file}"
 [storage]
 block-cache = "16MiB"
 write-buffers = "16MiB"
@@ -117,10 +127,12 @@ class Topic:
         return range(topic.earliest, topic.watermark + 1)
 
     def live_bytes(self, client):
-        return len(self.retained(client)) * self.size
+        """The payload bytes that are still on the disks."""
+        retained = self.retained(client)
+        return max(0, retained.stop - max(retained.start, wait_until(lambda: [first_local_id(client.using(topic=self.name))])[0])) * self.size
 
     def stop_expiry(self, client):
-        options = {"retention_age": seconds(86_400), "retention_bytes": 0}
+        options = {"retention_age": seconds(86_400), "retention_bytes": 0, "keep_local": True}
         wait_until(lambda: client.using(topic=self.name).update_topic(**options))
 
     def verify(self, client, load_ended):
@@ -197,7 +209,12 @@ class Soak:
         self.cluster, self.day = cluster, minutes * 60 / DAYS
         # The absent store misses five times the event history, even if a whole push counts as one run.
         event_history = math.ceil(PUSHES_PER_SECOND * self.day * (ABSENCE[1] - ABSENCE[0]) / 5)
-        cluster.launch(settings=SETTINGS.format(event_history=event_history))
+        subprocess.run([BINARY, "certs", "init", "--cluster", "test", "--dir", cluster.directory / "keys"], capture_output=True, check=True)
+        key_file, day_ms = cluster.directory / "keys/message-store/archive.key", max(1000, int(self.day * 1000))
+        cluster.launch(settings=SETTINGS.format(event_history=event_history, key_file=key_file, day_ms=day_ms))
+        for store in STORES:
+            self.location(store).mkdir()
+        cluster.cli("archive", "set", *(f"{datacenter}={self.location(store)}" for datacenter, store in zip(DATACENTERS, STORES)))
         self.clients = dict(zip(STORES, cluster.clients()))
         self.client = self.clients[STEADY]
 
@@ -209,6 +226,7 @@ class Soak:
         self.topics += [Topic("sized", 5000, 4, retention_bytes=max(MIB, int(1.5 * MB * self.day)))]
         self.topics += [CompactedTopic("compacted", 5000, 2, self.day)]
         for topic in self.topics:
+            topic.options["local_retention_age"] = seconds(LOCAL_DAYS * self.day)
             topic.create(self.client)
 
         # Points of (day, value), by series and store. "excess" is the disk usage above its bound.
@@ -217,6 +235,9 @@ class Soak:
         self.serving, self.exempt_until = set(STORES), 0
         self.counts, self.notes = collections.Counter(), []
         self.began, self.stopped = time.monotonic(), threading.Event()
+
+    def location(self, store):
+        return self.cluster.directory / f"archive-{store.split('-')[0]}"
 
     def today(self):
         return (time.monotonic() - self.began) / self.day
@@ -319,7 +340,7 @@ class Soak:
         log(self.notes[-1])
 
     def live_bytes(self):
-        """The payload bytes of all retained messages, calculated without the stores' own figures."""
+        """The payload bytes of all retained messages that are not archived, calculated without the stores' own figures."""
         return sum(topic.live_bytes(self.client) for topic in self.topics)
 
     def sample(self):
@@ -347,6 +368,7 @@ class Soak:
         status = Path(f"/proc/{self.cluster.processes[store].pid}/status").read_text()
         return {
             "disk": sum(files.values()),
+            "location": sum(file_sizes(self.location(store)).values()),
             "files": len(files),
             "index": sum(size for path, size in files.items() if path.suffix == ".sst"),
             "memory": int(re.search(r"VmRSS:\s*(\d+)", status)[1]) << 10,
@@ -362,6 +384,7 @@ class Soak:
         for store in STORES:
             self.cluster.wait_complete(store)
         self.scrub()
+        self.compare_locations()
         for store, client in self.clients.items():
             others = [other for other in STORES if other != store]
             for other in others:
@@ -371,6 +394,16 @@ class Soak:
             self.cluster.start(*others)
             for other in others:
                 self.cluster.wait_complete(other)
+
+    def compare_locations(self):
+        """Waits until each location has exactly the objects that the stores list."""
+
+        def is_exact():
+            count = int(archive_status(self.cluster)["objects"])
+            names = [{path.name for path in self.location(store).glob("*/*/*/*-*")} for store in STORES]
+            return count if all(len(own) == count and own == names[0] for own in names) else time.sleep(1)
+
+        self.notes.append(f"Each location has exactly the {wait_until(is_exact, PATIENCE):,} objects that have not expired.")
 
     def scrub(self):
         def metric(store, name):
@@ -410,7 +443,7 @@ class Soak:
     def plot(self, path):
         figure = Figure(figsize=(10, 11), layout="constrained")
         keys = [key for key in SERIES if key != "live"]
-        for key, axes in zip(keys, figure.subplots(len(keys), sharex=True, height_ratios=[2, 1, 1, 1, 1])):
+        for key, axes in zip(keys, figure.subplots(len(keys), sharex=True, height_ratios=[2, 1, 1, 1, 1, 1])):
             series = SERIES[key]
 
             def draw(points, *style, **options):

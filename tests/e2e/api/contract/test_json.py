@@ -17,6 +17,7 @@ certs init --dir NAME-certs --cluster NAME --host NAME.example
 certs renew --dir NAME-certs
 certs client --dir NAME-certs --subject NAME --out NAME-client
 certs rotate-ca start --dir NAME-certs
+certs add-archive-key --dir NAME-certs
 certs show --dir NAME-certs
 token create --dir NAME-certs --subject NAME
 token rotate-key start --dir NAME-certs

@@ -4,39 +4,22 @@ import http.server
 import json
 import subprocess
 import threading
-import uuid
 
 import pytest
-from harness.client import TIMEOUT, wait_until
-from harness.cluster import BINARY, Cluster, program
+from harness.client import TIMEOUT
+from harness.cluster import BINARY
+from harness.object_store import BUCKET, CREDENTIALS, new_prefix
 from test_backup import check_restore_into_new_cluster, run
 
 pytestmark = pytest.mark.slow
 
-KEY, SECRET, REGION = "test-key", "test-secret", "us-east-1"
-
-
-@pytest.fixture(scope="module")
-def seaweed(tmp_path_factory):
-    """Starts the server with a bucket named `backups`, and returns the environment variables of its clients."""
-    with Cluster(tmp_path_factory.mktemp("seaweed")) as server:
-        ports = {f"{part}.port{kind}": next(server.ports) for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")}
-        endpoint = f"http://127.0.0.1:{ports['s3.port']}"
-        env = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_REGION": REGION}
-        command = [program("weed"), "server", "-s3", f"-dir={server.directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
-        command += ["-s3.port.iceberg=0", "-master.telemetry=false", "-master.volumeSizeLimitMB=256", "-volume.max=32", "-volume.minFreeSpace=0"]
-        server.spawn("weed", command + [f"-{name}={port}" for name, port in ports.items()], env)
-        curl = ["curl", "--silent", "--fail", "--noproxy", "*", "--aws-sigv4", f"aws:amz:{REGION}:s3", "--user", f"{KEY}:{SECRET}"]
-        wait_until(lambda: subprocess.run([*curl, "-X", "PUT", f"{endpoint}/backups"], timeout=TIMEOUT).returncode == 0, 2 * TIMEOUT)
-        yield env | {"AWS_ENDPOINT": endpoint, "AWS_ALLOW_HTTP": "true", "NO_PROXY": "127.0.0.1"}
-
 
 @pytest.fixture
 def location(seaweed, monkeypatch):
-    """An empty location, whose credentials are in the environment."""
-    for name, value in seaweed.items():
+    """An empty location, whose endpoint and credentials are in the environment."""
+    for name, value in (CREDENTIALS | {"AWS_ENDPOINT": f"http://{seaweed.address}", "AWS_ALLOW_HTTP": "true"}).items():
         monkeypatch.setenv(name, value)
-    return f"s3://backups/{uuid.uuid4().hex}"
+    return f"s3://{BUCKET}/{new_prefix()}"
 
 
 def test_backup_is_restored_into_new_cluster(location, tmp_path):
@@ -73,8 +56,7 @@ def test_command_retries_longer_than_the_client_library(dev):
 
     with http.server.HTTPServer(("127.0.0.1", 0), EmptyBucket) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        env = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_REGION": REGION, "AWS_ALLOW_HTTP": "true"}
-        env |= {"AWS_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "NO_PROXY": "127.0.0.1"}
+        env = CREDENTIALS | {"AWS_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "AWS_ALLOW_HTTP": "true"}
         done = dev.cli("backup", "verify", "--from", "s3://backups/prefix", env=env, check=False)
         server.shutdown()
     assert "holds no backup" in done.stderr, done.stderr

@@ -6,7 +6,8 @@ import tarfile
 import tomllib
 
 import pytest
-from harness.client import payloads, wait_until
+from harness.archive import QUICK, archive_flags, archive_status
+from harness.client import TIMEOUT, payloads, wait_until
 from harness.cluster import DATACENTERS, ROOT
 from fixture import BASE_PORT, DIRECTORY, EXPORTED, FEATURES, FIXTURES, LATE_FEATURES, PREFIXES, FixtureCluster, describe_policy, describe_topic
 
@@ -90,14 +91,26 @@ def finalize(cluster):
         wait_until(lambda: cluster.metric(name, "feature_version") == cluster.metric(name, "feature_version_supported"))
 
 
-STEPS = {"finalize": finalize, "restart": FixtureCluster.restart_with_snapshots}
+def archive_everything(cluster):
+    """Turns archiving on, with settings under which every disk counts as nearly full."""
+    stores, location = [name for name in cluster.listen if "store" in name], cluster.directory / "archive"
+    for store in stores:
+        cluster.flags[store] += [f"--set=archive.key-file={cluster.certs.path}/message-store/archive.key"]
+        cluster.flags[store] += archive_flags(QUICK | {"disk-fill-percent": 1})
+    cluster.restart(*stores)
+    location.mkdir()
+    wait_until(lambda: cluster.cli("archive", "set", location, check=False).returncode == 0)
+    wait_until(lambda: int((status := archive_status(cluster))["objects"]) > 0 and status["backlogBytes"] == "0", 2 * TIMEOUT)
+
+
+STEPS = {"finalize": finalize, "archive": archive_everything, "restart": FixtureCluster.restart_with_snapshots}
 
 
 def upgrades():
     """The gate opens each fixture, and takes the fullest one through a whole upgrade."""
     for archive in ARCHIVES:
-        for steps in [], ["restart"], ["finalize"], ["finalize", "restart"]:
-            is_in_gate = not steps or (archive, len(steps)) == ("1-full.tar.xz", 2)
+        for steps in [], ["restart"], ["finalize"], ["finalize", "restart"], ["finalize", "archive"]:
+            is_in_gate = not steps or (archive, steps) == ("1-full.tar.xz", ["finalize", "restart"])
             yield pytest.param(archive, steps, id="-".join([archive, *steps]), marks=[] if is_in_gate else nightly)
 
 

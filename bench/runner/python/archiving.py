@@ -1,0 +1,182 @@
+"""Measures the reads of archived messages, what a store keeps about them, and their effect on the required load.
+
+The location is a SeaweedFS server behind a proxy that adds 50 ms to each request.
+"""
+
+import contextlib
+import json
+import os
+import random
+import statistics
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from harness.archive import SHORT_LOCAL_RETENTION, archive_flags, archive_status, wait_archived
+from harness.client import MIB, wait_until
+from harness.cluster import Dev, file_sizes
+from harness.measurement import MB, PATIENCE, Stores, log, payload, run_benchmark
+from harness.object_store import Seaweed, SlowProxy, location_url, new_prefix, write_credentials
+
+STORE = "nyc-store1"
+# The messages of each replayed partition, their size, and the messages in one push.
+FULL_COUNT, SIZE, BATCH = 200_000, 5000, 100
+ROUNDS, COLD_READS = 3, 10
+# The last messages of a topic are archived too, and no replay comes from the cache of recent records.
+FLAGS = [*archive_flags({"object-bytes-min": "1B"}), "--set=message-store.record-cache-bytes=16MiB"]
+REQUIRED_LOAD = "--rate 723 --size 5kB --vary-size --topics 5000 --polling 10 --duration 110s"
+
+
+class OneStore(Stores):
+    ROLES = {kind: role for kind, role in Stores.ROLES.items() if kind != "store2"}
+
+    def launch(self, location, credentials, *flags):
+        self.cli_without_cluster("certs", "init", "--cluster", "test", "--dir", self.directory / "keys")
+        settings = f'[archive]\nkey-file = "{self.directory}/keys/message-store/archive.key"\ncredentials-file = "{credentials}"\n'
+        self.store_flags = [*FLAGS, *flags]
+        super().launch(["nyc"], settings)
+        self.cli("archive", "set", location)
+        return self
+
+    def cli_without_cluster(self, *arguments):
+        subprocess.run([self.binary, *arguments], capture_output=True, check=True)
+
+    def start(self, *names, env=None):
+        self.flags[STORE] = self.store_flags
+        super().start(*names, env=env)
+
+    def clear_caches(self):
+        self.stop(STORE)
+        os.sync()
+        for path in file_sizes(self.data(STORE)):
+            with open(path, "rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        self.timed_start(STORE)
+        self.wait_complete(STORE)
+
+
+def fill(client, count, size=SIZE, batch=BATCH):
+    """Pushes `count` messages to a topic that stays local until `archive` is called."""
+    wait_until(lambda: client.CreateTopic(options={"keep_local": True}))
+
+    def push(first):
+        client.push(*(payload(0, number, size) for number in range(first, min(first + batch, count))))
+
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(push, range(0, count, batch)))
+    return client
+
+
+def start_archiving(client):
+    client.update_topic(keep_local=False, **SHORT_LOCAL_RETENTION)
+
+
+def archive(client, count):
+    start_archiving(client)
+    wait_archived(client, count, PATIENCE)
+    return client
+
+
+def replay(client, count):
+    """Reads the messages in order, and returns the seconds that it took."""
+    began, next_id = time.monotonic(), 1
+    while next_id <= count:
+        next_id = wait_until(lambda: client.Read(from_=next_id, max_messages=1000), PATIENCE).next
+    return time.monotonic() - began
+
+
+def measure_reads(cluster, proxy, count):
+    local, archived = (fill(cluster.client(topic=topic), count) for topic in ("local", "archived"))
+    archive(archived, count)
+    rates, fetched, latencies = {local: [], archived: []}, [], []
+    for _ in range(ROUNDS):
+        for client in rates:
+            cluster.clear_caches()
+            wait_until(client.GetTopic)
+            before = proxy.response_bytes
+            rates[client].append(count * SIZE / MB / replay(client, count))
+        fetched.append((proxy.response_bytes - before) / (count * SIZE))
+    for first in random.Random(0).sample(range(1, count + 1), COLD_READS):
+        cluster.clear_caches()
+        wait_until(archived.GetTopic)
+        began = time.monotonic()
+        archived.read(1, first)
+        latencies.append(1000 * (time.monotonic() - began))
+    from_disk, from_objects = map(statistics.median, rates.values())
+    return {
+        "replay from disk, MB/s": from_disk,
+        "replay from objects, MB/s": from_objects,
+        "replay from objects, relative to the disk": from_objects / from_disk,
+        "bytes fetched by a replay, per payload byte": max(fetched),
+        "first message of a cold read, p50, ms": statistics.median(latencies),
+        "first message of a cold read, maximum, ms": max(latencies),
+    }
+
+
+def footprint(cluster, count, size):
+    """Archives messages, and returns the number of objects, and the store's memory and index after a restart."""
+    archive(fill(cluster.client(), count, size, batch=10), count)
+    wait_until(lambda: cluster.metric(STORE, "storage_live_bytes") < MIB or time.sleep(1), PATIENCE)
+    cluster.clear_caches()
+    index = sum(size for path, size in file_sizes(cluster.data(STORE)).items() if path.suffix == ".sst")
+    return int(archive_status(cluster)["objects"]), cluster.peak_memory(STORE), index
+
+
+def measure_interference(cluster, count):
+    """Applies the required load alone, and then while one partition is archived and another one is replayed."""
+    replayed, old = archive(fill(cluster.client(topic="replayed"), count), count), fill(cluster.client(topic="old"), count)
+
+    def apply_load():
+        command = [cluster.binary, "bench", *REQUIRED_LOAD.split(), "--json"]
+        return json.loads(subprocess.run(command, env=cluster.cli_env(), stdout=subprocess.PIPE, timeout=PATIENCE).stdout)
+
+    alone, ended = apply_load(), threading.Event()
+
+    def replay_until_the_end():
+        while not ended.is_set():
+            replay(replayed, count)
+
+    with ThreadPoolExecutor() as pool:
+        replaying = pool.submit(replay_until_the_end)
+        start_archiving(old)
+        try:
+            contended = apply_load()
+        finally:
+            ended.set()
+        replaying.result()
+    return {f"{call} p99, relative to the load alone": contended[call]["p99Ms"] / alone[call]["p99Ms"] for call in ("push", "pop")}
+
+
+def run(seaweed, scale):
+    count, credentials = int(FULL_COUNT * scale), seaweed.directory / "s3.toml"
+    write_credentials(credentials)
+
+    @contextlib.contextmanager
+    def new(kind, name):
+        log(f"Starting the cluster for {name}")
+        (seaweed.directory / name).mkdir()
+        with kind(seaweed.directory / name) as cluster:
+            yield cluster
+            cluster.assert_no_panic()
+
+    with SlowProxy(seaweed.launch().address) as proxy:
+        with new(OneStore, "reads") as cluster:
+            values = measure_reads(cluster.launch(location_url(new_prefix(), proxy.address), credentials), proxy, count)
+        log(values)
+        footprints = []
+        for name, factor in ("few", 1), ("many", 10):
+            with new(OneStore, name) as cluster:
+                cluster.launch(location_url(new_prefix(), proxy.address), credentials, *archive_flags({"object-bytes": "1MiB"}))
+                footprints.append(footprint(cluster, count * factor // 10, 2 * SIZE // factor))
+        for measure, few, many in zip(("objects", "memory", "index size"), *footprints):
+            values[f"{measure} at ten times the messages, relative"] = many / few
+        log(values)
+        with new(Dev, "load") as cluster:
+            flags = "--archive", location_url(new_prefix(), proxy.address), "--archive-credentials", credentials, FLAGS[0]
+            values |= measure_interference(cluster.launch("real", "--voters-per-datacenter", "3", *flags), count)
+    return {"": values}
+
+
+if __name__ == "__main__":
+    run_benchmark(__doc__, Seaweed, run)
