@@ -22,10 +22,12 @@
 //! - `upgrade`: bugs in finalizing an upgrade.
 //! - `recovery`: bugs in recovering from a lost quorum.
 //! - `compaction`: bugs in compacted topics.
+//! - `archive`: bugs in committing and deleting archived objects.
 //! - `early_commit`: bugs in the commits, reads and proposals of Raft followers.
 //! - `overload`: bugs in admission, and in telling a slow peer from a failed one.
 
 mod access;
+mod archive;
 mod compaction;
 mod cut_off;
 mod delay;
@@ -58,6 +60,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use trunkline_api::v1::Provenance;
+use trunkline_ports::objects::ArchivePorts;
 use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
 use trunkline_rpc::{CallContext, Handler, Router};
 use trunkline_testkit::PortHooks;
@@ -411,6 +414,16 @@ crate::named_enum! {
         AbortOnlyConfirmed = "transactions: confirm an abort without making it",
         /// Stores do not report how many IDs of a backlog are aborted.
         AbortedRecordsAreBacklog = "transactions: count aborted records as backlog",
+        /// An uploader commits its objects although one location has not received them.
+        CommitBeforeEveryLocation = "archive: commit before every location has the object",
+        /// A store takes a topic that it does not know yet for a deleted one.
+        ObjectsOfUnknownTopicDeleted = "archive: delete the objects of an unknown topic",
+        /// A store deletes an object outside the archived range although its serial is not used up.
+        UncommittedObjectDeleted = "archive: delete an object whose serial is unused",
+        /// A store deletes an object as soon as its first ID is outside the archived range.
+        PartlyTrimmedObjectDeleted = "archive: delete an object that is partly trimmed",
+        /// A store deletes an object if its row names another one, even one with a lower serial.
+        ReplacingObjectDeleted = "archive: delete an object that is newer than its row",
     }
 }
 
@@ -424,6 +437,7 @@ pub struct MutantHooks {
     silence: sessions::IgnoresUnreachableStores,
     full: full_disk::FullDisks,
     destroyed: BelievesDestroyedDisks,
+    evidence: archive::Evidence,
 }
 
 impl fmt::Debug for MutantHooks {
@@ -436,7 +450,7 @@ impl MutantHooks {
     /// Creates the hooks for `mutant`.
     pub fn new(mutant: Mutant) -> Self {
         let silence = sessions::IgnoresUnreachableStores::default();
-        let destroyed = BelievesDestroyedDisks::default();
+        let (destroyed, evidence) = (BelievesDestroyedDisks::default(), archive::Evidence::default());
         let tamper: Option<Arc<dyn Tamper>> = match mutant {
             Mutant::AckBeforeFsync => Some(Arc::new(sessions::ReportsLate(MESSAGE_DELAY))),
             Mutant::ReportBeforeFsync => Some(Arc::new(streams::RespondsLate(MESSAGE_DELAY))),
@@ -496,6 +510,7 @@ impl MutantHooks {
             Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
             Mutant::LeaverDrainedAtOnce => Some(resize::reports_drained()),
             Mutant::LeaverAcceptsPushes => Some(Arc::new(resize::HidesReportedSwitch)),
+            Mutant::ObjectsOfUnknownTopicDeleted => Some(Arc::new(evidence.known_topics.clone())),
             Mutant::TakenNameAccepted => Some(Arc::new(leases::AcceptsTakenNames)),
             Mutant::KeyDeliveryIgnored => Some(edits_acquired(|stored| {
                 tamper::edit_options(stored, |options| options.key_delivery = 0);
@@ -514,7 +529,7 @@ impl MutantHooks {
                 .or_else(|| early_commit::tamper(mutant)),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
-        Self { mutant, contexts, tamper, silence, full, destroyed }
+        Self { mutant, contexts, tamper, silence, full, destroyed, evidence }
     }
 }
 
@@ -540,6 +555,10 @@ impl PortHooks for MutantHooks {
             }
             Mutant::OldPopServerServed if ctx.identity.role == Role::MessageStore => {
                 with_edited_map(ctx, upgrade::without_upgrades)
+            }
+            Mutant::CommitBeforeEveryLocation if ctx.identity.role == Role::MessageStore => {
+                let own = ctx.identity.datacenter.clone();
+                with_edited_map(ctx, move |map| archive::without_last_location(map, &own))
             }
             mutant => overload::ctx(mutant, resize::ctx(mutant, ctx)),
         };
@@ -568,6 +587,13 @@ impl PortHooks for MutantHooks {
         }
     }
 
+    fn archive(&self, identity: &Identity, ports: ArchivePorts) -> ArchivePorts {
+        if !archive::deletes_objects(self.mutant) {
+            return ports;
+        }
+        self.evidence.ports(self.mutant, lock(&self.contexts)[&identity.node].clone(), ports)
+    }
+
     fn consensus(&self, identity: &Identity, consensus: Arc<dyn Consensus>) -> Arc<dyn Consensus> {
         let bug = match self.mutant {
             Mutant::EntryAppliedAsWritten => OrderingBug::AppliesAsWritten,
@@ -587,6 +613,10 @@ impl PortHooks for MutantHooks {
             Mutant::ReleaseTimeUnchecked => OrderingBug::TrustsDueTimes,
             Mutant::StaleRoundAccepted => OrderingBug::AcceptsStaleRounds,
             Mutant::StrandedRecordJoins => OrderingBug::RenewsStamps,
+            mutant if archive::deletes_objects(mutant) => {
+                let map = lock(&self.contexts)[&identity.node].map();
+                return self.evidence.follow(&map, consensus);
+            }
             _ => return consensus,
         };
         let contexts = lock(&self.contexts);

@@ -24,6 +24,7 @@ use trunkline_api::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 use trunkline_placement::{BucketRole, holders};
 use trunkline_types::{Bucket, ClusterMap, MutexExt as _, ProducerSeq, Role};
 
+pub(crate) use archive::GroupCopies;
 pub use archive::{Archive, CommittedObjects, CommittedPartition};
 pub use disks::{Copies, Disks, StoreIndex, deleted_data, leftovers};
 pub use ephemeral::{EphemeralPush, EphemeralRetry, EphemeralTopics};

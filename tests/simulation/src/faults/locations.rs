@@ -131,7 +131,14 @@ impl LocationInjector {
         let is_emptied = fault == LocationFault::Emptied;
         for path in location.paths().into_iter().filter(|_| is_emptied || self.random.one_in(4)) {
             let Some(name) = ObjectName::from_path(cluster, &path) else {
-                if is_emptied {
+                // Without these, only an operator may restore the marker.
+                let is_elsewhere = others
+                    .values()
+                    .any(|other| self.archive.objects().location(&other.url).get(&path).is_some());
+                if is_emptied
+                    && is_elsewhere
+                    && self.archive.committed(|committed| committed.names().next().is_some())
+                {
                     location.remove(&path);
                 }
                 continue;

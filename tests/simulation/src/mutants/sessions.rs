@@ -167,15 +167,57 @@ impl TamperStream for IgnoresDependencies {
 }
 
 /// Maps (group, store) to the topics whose creation the store has received.
-type KnownTopics = BTreeMap<(u32, u64), BTreeSet<TopicId>>;
+type TopicsByStore = BTreeMap<(u32, u64), BTreeSet<TopicId>>;
 
-/// Treats records of a topic that their store does not know yet as records of a deleted topic.
+/// Observes the sessions, and changes nothing. Clones share their observations.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TakesUnknownForDeleted {
-    known_topics: Arc<Mutex<KnownTopics>>,
+pub(super) struct KnownTopics {
+    topics: Arc<Mutex<TopicsByStore>>,
     /// Node ID of the store that opened this session.
     store: u64,
 }
+
+impl KnownTopics {
+    /// Returns whether a voter has sent the creation of `topic` to `store`.
+    pub(super) fn has(&self, store: NodeId, topic: TopicId) -> bool {
+        lock(&self.topics).iter().any(|((_, node), topics)| *node == store.0 && topics.contains(&topic))
+    }
+}
+
+impl Tamper for KnownTopics {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == order_service::SESSION.path()).then(|| Box::new(self.clone()) as Box<dyn TamperStream>)
+    }
+}
+
+impl TamperStream for KnownTopics {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit_requests(frame, |request| {
+            if let Some(session_request::Kind::Hello(hello)) = &request.kind {
+                self.store = hello.envelope.unwrap_or_default().node;
+            }
+        })
+    }
+
+    fn response(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |message: &mut SessionResponses| {
+            let mut topics = lock(&self.topics);
+            for response in &message.responses {
+                let Some(session_response::Kind::Events(facts)) = &response.kind else { continue };
+                let store_topics = topics.entry((facts.group, self.store)).or_default();
+                for fact in facts.entries.iter().flat_map(|at| &at.events) {
+                    if let Some(order_event::Kind::TopicCreated(created)) = &fact.kind {
+                        store_topics.extend(created.topic.as_ref().map(|topic| TopicId(topic.topic_id)));
+                    }
+                }
+            }
+        })
+    }
+}
+
+/// Treats records of a topic that their store does not know yet as records of a deleted topic.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TakesUnknownForDeleted(KnownTopics);
 
 impl TakesUnknownForDeleted {
     /// Returns a topic ID in the same bucket that the group considers deleted, because its counter belongs to
@@ -194,13 +236,12 @@ impl Tamper for TakesUnknownForDeleted {
 
 impl TamperStream for TakesUnknownForDeleted {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        edit_requests(frame, |request| match &mut request.kind {
-            Some(session_request::Kind::Hello(hello)) => self.store = hello.envelope.unwrap_or_default().node,
+        edit_requests(TamperStream::request(&mut self.0, frame), |request| match &mut request.kind {
             Some(session_request::Kind::Report(report)) => {
-                let known_topics = lock(&self.known_topics);
+                let known_topics = lock(&self.0.topics);
                 let of_group = known_topics.iter().filter(|((group, _), _)| *group == report.group);
                 let created: BTreeSet<TopicId> = of_group.flat_map(|(_, topics)| topics).copied().collect();
-                let store_topics = known_topics.get(&(report.group, self.store));
+                let store_topics = known_topics.get(&(report.group, self.0.store));
                 for run in report.logs.iter_mut().flat_map(|log| &mut log.runs) {
                     let topic = TopicId(run.topic_id);
                     if !store_topics.is_some_and(|store_topics| store_topics.contains(&topic))
@@ -215,18 +256,7 @@ impl TamperStream for TakesUnknownForDeleted {
     }
 
     fn response(&mut self, frame: Bytes) -> Bytes {
-        edit(frame, |message: &mut SessionResponses| {
-            let mut known_topics = lock(&self.known_topics);
-            for response in &message.responses {
-                let Some(session_response::Kind::Events(facts)) = &response.kind else { continue };
-                let store_topics = known_topics.entry((facts.group, self.store)).or_default();
-                for fact in facts.entries.iter().flat_map(|at| &at.events) {
-                    if let Some(order_event::Kind::TopicCreated(created)) = &fact.kind {
-                        store_topics.extend(created.topic.as_ref().map(|topic| TopicId(topic.topic_id)));
-                    }
-                }
-            }
-        })
+        TamperStream::response(&mut self.0, frame)
     }
 }
 

@@ -23,7 +23,8 @@ use trunkline_types::invariants::EXPLICIT_DELETION;
 use trunkline_types::{ClusterMap, DatacenterName, MutexExt as _};
 
 pub use self::committed::{CommittedObjects, CommittedPartition};
-use self::events::{GroupCopies, Observed};
+pub(crate) use self::events::GroupCopies;
+use self::events::Observed;
 use super::Violation;
 use crate::check::LOCATIONS_ARE_EXACT;
 use crate::cluster::Cluster;
@@ -77,7 +78,7 @@ impl Archive {
         };
         let (map, observer, state) = (cluster.map(), archive.clone(), archive.state.clone());
         let listener = move |event: &OrderEvent, cutover| observer.record_event(event, cutover);
-        let copies = Arc::new(GroupCopies::new(&map, Box::new(listener)));
+        let copies = GroupCopies::new(&map, listener);
         cluster.wrap_hooks(|inner| Arc::new(Observed { inner, copies }));
         archive.objects.watch_deletions(move |deletion| {
             if let Some(name) = ObjectName::from_path(map.cluster, deletion.path) {
@@ -190,9 +191,11 @@ impl Archive {
         let (locations, mut findings) = (self.locations(), Vec::new());
         for ArchiveLocation { url, previous_url, .. } in locations.values() {
             let present = BTreeSet::from_iter(self.objects.location(url).names(self.map().cluster));
+            // Only a read or a sample finds the corruption of a fault, but a repair must not spread it.
             let is_corrupt = |name: &&ObjectName| {
                 let mut intact = locations.values().filter(|other| self.is_intact(&other.url, **name));
-                intact.any(|other| self.content(&other.url, **name) != self.content(url, **name))
+                self.is_intact(url, **name)
+                    && intact.any(|other| self.content(&other.url, **name) != self.content(url, **name))
             };
             for (problem, names) in [
                 ("lacks committed objects", Vec::from_iter(committed.difference(&present))),

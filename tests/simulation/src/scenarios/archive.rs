@@ -4,20 +4,22 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use trunkline_api::v1::{self, AckLevel};
+use trunkline_api::v1::{self, AckLevel, topic_service};
+use trunkline_placement::holders_in;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::objects::{Outage, Request};
 use trunkline_testkit::{Client, eventually};
-use trunkline_types::{ByteSize, DatacenterName, Role};
+use trunkline_types::{ByteSize, DatacenterName, Role, TopicName};
 
 use super::setup::{Setup, small_map};
-use crate::calls::{delete_topic, push_all, update_topic};
+use crate::calls::{delete_topic, push_all};
 use crate::cluster::Cluster;
 use crate::faults::{LocationFault, LocationInjector};
 use crate::features::{Archiving, Clients};
 use crate::oracle::Archive;
 use crate::plan::index;
 use crate::services::Options;
+use crate::simulation::World;
 
 const LOCAL_RETENTION: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,14 +45,7 @@ pub(super) async fn run(Setup { world, hooks }: Setup) -> Vec<String> {
     let faults = async {
         let client = &cluster.clients_everywhere()[0];
         delete_during_upload(&archive, client, any_datacenter()).await;
-        let store =
-            &cluster.names_where(|node| node.role == Role::MessageStore && node.datacenter.0 == "sea")[0];
-        for voter in map.nodes_of(Role::MessageId) {
-            world.network.cut(&Side::node(store.as_str()), &Side::node(&voter.name));
-        }
-        upload_new_topic(&archive, client, "unknown").await;
-        sleep(FAULT_DURATION).await;
-        cluster.heal();
+        hide_new_topic(&world, &archive, client).await;
         for fault in LocationFault::ALL {
             injector.inject(fault, any_datacenter(), FAULT_DURATION).await;
         }
@@ -70,32 +65,47 @@ pub(super) async fn run(Setup { world, hooks }: Setup) -> Vec<String> {
     violations.iter().map(ToString::to_string).collect()
 }
 
-/// Deletes a topic while only some locations have its first object.
+/// Trims a topic inside its first object, and adds messages, while one location accepts no PUT. The replacement and the new object thus
+/// stay uncommitted. Then deletes the topic.
 async fn delete_during_upload(archive: &Archive, client: &Client, slow: &DatacenterName) {
+    const TOPIC: &str = "doomed";
+    create_archived(archive, client, TOPIC).await;
     let location = archive.objects().of(&slow.0);
-    location.set_outage_of(Request::Put, Some(Outage::Hang));
-    // Other uploads may be waiting for the same location, so the outage must not outlast the wait.
-    let upload = upload_new_topic(archive, client, "doomed");
-    let _ = tokio::time::timeout(2 * FAULT_DURATION, upload).await;
+    location.set_outage_of(Request::Put, Some(Outage::Unavailable));
+    let trim = v1::TrimPartitionRequest { topic: TOPIC.to_owned(), partition: 0, below: 2 };
+    client.call(topic_service::TRIM_PARTITION, &trim).await.expect("only a location has a fault");
+    sleep(ERASURE_DEADLINE).await;
+    push(client, TOPIC).await;
     sleep(FAULT_DURATION).await;
-    delete_topic(client, "doomed").await.expect("only a location has a fault");
+    delete_topic(client, TOPIC).await.expect("only a location has a fault");
     location.heal();
 }
 
-/// Creates a topic with one message, and waits until any location has its object.
-async fn upload_new_topic(archive: &Archive, client: &Client, name: &str) {
-    eventually(TIMEOUT, "a new topic", async || client.create_topic(name).await.ok()).await;
-    let options =
-        v1::TopicOptions { local_retention_age: LOCAL_RETENTION.try_into().ok(), ..Default::default() };
-    eventually(TIMEOUT, "new options", async || update_topic(client, name, options.clone()).await.ok()).await;
-    let push = async || push_all(client, name, AckLevel::Ordered, vec![v1::Message::default()]).await.ok();
-    eventually(TIMEOUT, "a push", push).await;
-    let (topic, cluster) =
-        (archive.committed(|committed| Some(committed.find(name)?.0)), archive.map().cluster);
-    let is_uploaded = async || {
-        let mut objects =
-            archive.objects().locations().into_values().flat_map(|location| location.names(cluster));
-        objects.find(|object| Some(object.topic) == topic)
-    };
-    eventually(TIMEOUT, "an upload", is_uploaded).await;
+/// Archives a new topic while a store that sweeps its bucket receives no order events.
+async fn hide_new_topic(world: &World, archive: &Archive, client: &Client) {
+    const TOPIC: &str = "unknown";
+    let map = archive.map();
+    let bucket = TopicName::new(TOPIC).expect("a valid name").bucket(map.buckets);
+    let (store, _) = holders_in(&map, bucket, &map.datacenters[1].name)[0];
+    for voter in map.nodes_of(Role::MessageId) {
+        world.network.cut(&Side::node(&store.name), &Side::node(&voter.name));
+    }
+    sleep(FAULT_DURATION).await;
+    create_archived(archive, client, TOPIC).await;
+    sleep(FAULT_DURATION).await;
+    world.network.heal_all();
+}
+
+/// Creates a topic with messages, and waits until they are archived. The workload shortens its local retention.
+async fn create_archived(archive: &Archive, client: &Client, topic: &str) {
+    eventually(TIMEOUT, "a new topic", async || client.create_topic(topic).await.ok()).await;
+    push(client, topic).await;
+    let first_archived = async || archive.committed(|committed| committed.find(topic)?.1.state.first());
+    eventually(TIMEOUT, "an upload", first_archived).await;
+}
+
+async fn push(client: &Client, topic: &str) {
+    let attempt =
+        async || push_all(client, topic, AckLevel::Ordered, vec![v1::Message::default(); 3]).await.ok();
+    eventually(TIMEOUT, "a push", attempt).await;
 }

@@ -129,6 +129,11 @@ fn scenario_of(mutant: Mutant) -> Scenario {
         Mutant::PartitionReleasedUnconfirmed | Mutant::LateHeartbeatReleases => Scenario::ConsumerProtocol,
         Mutant::RejectedRecordDiscarded => Scenario::ShareGroup,
         Mutant::EmptyLogsUnreported => Scenario::LostPayload,
+        Mutant::CommitBeforeEveryLocation
+        | Mutant::ObjectsOfUnknownTopicDeleted
+        | Mutant::UncommittedObjectDeleted
+        | Mutant::PartlyTrimmedObjectDeleted
+        | Mutant::ReplacingObjectDeleted => Scenario::Archive,
         Mutant::ScrubEndsEarly => Scenario::BitRot,
         Mutant::VersionActiveBeforeSaved | Mutant::OldPopServerServed => Scenario::Upgrade,
         Mutant::RecoveryReusesIds | Mutant::RecoveryReusesFencingTokens => {

@@ -54,7 +54,7 @@ impl CommittedPartition {
 
 impl CommittedObjects {
     /// Applies a committed event. Returns a description if it drops messages that no object has, or uses a serial twice.
-    pub(super) fn apply(&mut self, event: &OrderEvent) -> Option<String> {
+    pub(crate) fn apply(&mut self, event: &OrderEvent) -> Option<String> {
         match event {
             OrderEvent::TopicCreated { topic, name, .. } => {
                 self.partitions.entry(*topic).or_default().name.clone_from(name);

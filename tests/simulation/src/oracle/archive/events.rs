@@ -17,18 +17,27 @@ use trunkline_types::{ClusterMap, GroupId, GroupKind, MutexExt as _};
 type Listener = dyn Fn(&OrderEvent, u64) + Send + Sync;
 
 /// A copy of the state of each ordering group. It cannot follow a recovery from a lost quorum, which discards entries.
-pub(super) struct GroupCopies {
+pub(crate) struct GroupCopies {
     groups: Mutex<BTreeMap<GroupId, GroupState>>,
     listener: Box<Listener>,
 }
 
 impl GroupCopies {
-    pub(super) fn new(map: &ClusterMap, listener: Box<Listener>) -> Self {
+    pub(crate) fn new(
+        map: &ClusterMap,
+        listener: impl Fn(&OrderEvent, u64) + Send + Sync + 'static,
+    ) -> Arc<Self> {
         let empty = |group| {
             let layout = GroupLayout { group, groups: map.ordering_groups, buckets: map.buckets };
             (GroupId::ordering(group), GroupState::new(layout))
         };
-        Self { groups: Mutex::new((0..map.ordering_groups).map(empty).collect()), listener }
+        let groups = Mutex::new((0..map.ordering_groups).map(empty).collect());
+        Arc::new(Self { groups, listener: Box::new(listener) })
+    }
+
+    /// Returns a voter's `consensus`, whose entries now reach these copies too.
+    pub(crate) fn follow(self: &Arc<Self>, consensus: Arc<dyn Consensus>) -> Arc<dyn Consensus> {
+        Arc::new(Observed { inner: consensus, copies: self.clone() })
     }
 
     /// Some voter applies each entry before any applies the next one, so the copy misses none.
@@ -65,7 +74,7 @@ impl PortHooks for Observed<Arc<dyn PortHooks>> {
     }
 
     fn consensus(&self, identity: &Identity, consensus: Arc<dyn Consensus>) -> Arc<dyn Consensus> {
-        Arc::new(Observed { inner: self.inner.consensus(identity, consensus), copies: self.copies.clone() })
+        self.copies.follow(self.inner.consensus(identity, consensus))
     }
 
     fn router(&self, identity: &Identity, router: Router) -> Router {
