@@ -108,6 +108,9 @@ impl Description<'_> {
             let _ =
                 writeln!(text, "round-trip-ms = {{ {} }} # as planned; measure them", round_trips.join(", "));
         }
+        if self.fleet.archived.is_some() {
+            let _ = writeln!(text, "archive = {} # see docs/operations/archive.md", self.location(index));
+        }
         if self.platform == Platform::Kubernetes {
             return text;
         }
@@ -136,6 +139,16 @@ impl Description<'_> {
         match self.placeholders {
             Placeholders::Rejected { .. } => "<address>".into(),
             Placeholders::Unreachable => format!("{host}.invalid").into(),
+        }
+    }
+
+    /// Returns the archive location of the datacenter with this index.
+    fn location(&self, index: usize) -> Value {
+        match self.placeholders {
+            Placeholders::Rejected { .. } => emit::LOCATION_PLACEHOLDER.into(),
+            Placeholders::Unreachable => {
+                format!("s3://archive-{}?endpoint=https://archive.invalid", index + 1).into()
+            }
         }
     }
 

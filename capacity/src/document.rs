@@ -23,7 +23,8 @@ pub(crate) struct Document {
 impl Document {
     pub(crate) fn parse(file: &str, text: &str) -> Result<Self, PlanError> {
         let table: Table = text.parse().map_err(|error: toml::de::Error| {
-            let line = trunkline_text::LineIndex::new(text).line_at(error.span().map_or(0, |span| span.start));
+            let line =
+                trunkline_text::LineIndex::new(text).line_at(error.span().map_or(0, |span| span.start));
             let message = error.message().replace('\n', ", ");
             PlanError::Input(format!("{file}, line {line}: this is not TOML: {message}"))
         })?;

@@ -17,6 +17,9 @@ pub(crate) struct Service {
     pub(crate) cache_gib: Option<f64>,
 }
 
+/// Stands in for a datacenter's archive location.
+pub(crate) const LOCATION_PLACEHOLDER: &str = "s3://<bucket>";
+
 const GIB: f64 = 1_073_741_824.0;
 /// A store's memory without its cache. nodes.yml gives 6 GiB to a store with the default cache of 0.5 GiB.
 const STORE_BASE_MEMORY_GIB: f64 = 5.5;
@@ -89,6 +92,13 @@ pub(crate) fn helm_values(inputs: &Inputs, fleet: &Fleet) -> String {
             let _ = writeln!(roles, "    config: {{ storage: {{ block-cache: {cache}GiB }} }}");
         }
     }
+    let mut archive = String::new();
+    if fleet.archived.is_some() {
+        archive += "# Replace the locations. See docs/operations/archive.md.\narchive:\n  locations:\n";
+        for name in names {
+            let _ = writeln!(archive, "    {name:?}: {LOCATION_PLACEHOLDER:?}");
+        }
+    }
     let (copies, voters) = (inputs.datacenters.copies.value, inputs.trunkline.voters.value);
     let buckets = inputs.trunkline.buckets.value;
     let [ordering_groups, position_groups] = fleet.groups;
@@ -102,7 +112,7 @@ cluster:
   votersPerDatacenter: {voters}
   orderingGroups: {ordering_groups}
   positionGroups: {position_groups}
-roles:
+{archive}roles:
 {roles}"
     )
 }

@@ -115,3 +115,12 @@ fn inputs_need_no_table_for_the_archive() {
     let (_, after) = rest.split_once("\n\n").expect("its end");
     Inputs::read("ours.toml", &format!("{before}{after}"), &["outage=7d".to_owned()]).expect("inputs");
 }
+
+#[test]
+fn files_have_a_location_per_datacenter_only_on_request() {
+    for kind in ["cluster", "cluster --platform kubernetes", "kubernetes"] {
+        let locations =
+            |flag| command(&format!("--emit {kind} {flag}")).expect("a file").matches("s3://").count();
+        assert_eq!(["", "--archive"].map(locations), [0, 3], "{kind}");
+    }
+}

@@ -104,6 +104,19 @@ mod tests {
     }
 
     #[test]
+    fn description_with_an_archive_needs_a_location_for_each_datacenter() {
+        let description =
+            plan("--emit cluster --archive --datacenters fra,ams,lon").replace("<name>", "prod");
+        let description = with_addresses(&description);
+        assert!(generate_file(&description, "map.toml").unwrap_err().contains("archive"));
+        let generated = generate_file(&description.replace("<bucket>", "old-messages"), "map.toml").unwrap();
+        for text in [generated, plan("--emit map --archive")] {
+            let map: MapFile = toml::from_str(&text).unwrap();
+            assert_eq!((map.archive.len(), stores_per_datacenter(&map)), (3, 2), "{text}");
+        }
+    }
+
+    #[test]
     fn compose_file_has_the_planned_stores() {
         let text = plan("--emit compose");
         let (_, last) = text.split_once("\n  nyc-message-store-22:\n").unwrap();
