@@ -166,8 +166,8 @@ impl FromStr for ObjectName {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ArchiveLocation {
-    /// A URL with the scheme `s3`, `gs`, `az` or `file`, or a directory. A relative directory is inside each store's data
-    /// directory. It has no secrets.
+    /// A URL with the scheme `s3`, `gs`, `az` or `file`, or a directory. A relative directory starts at `node.data-dir`.
+    /// It has no secrets.
     pub url: String,
     /// The map version from which every upload goes to `url`. At most 1 for a location of the cluster's first map.
     pub since: u64,
@@ -183,6 +183,12 @@ impl ArchiveLocation {
     /// Returns a location for a cluster's first map.
     pub fn new(url: impl Into<String>) -> Self {
         Self { url: url.into(), since: 1, previous_url: None, filling: false }
+    }
+
+    /// Returns whether the location is a relative directory. The whole cluster then runs on one machine, and has its objects on
+    /// the disk of its stores.
+    pub fn is_relative(&self) -> bool {
+        !self.url.contains("://") && !self.url.starts_with('/')
     }
 
     /// Returns the URL, followed by the previous one if there is any.

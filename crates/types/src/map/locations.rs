@@ -154,7 +154,13 @@ impl ClusterMap {
         let is_one_leaving = self.datacenters.iter().any(|own| target.datacenter(&own.name).is_none());
         let names = target.datacenters.iter().map(|datacenter| datacenter.name.clone());
         let names: Vec<_> = names.filter(|name| is_one_leaving || self.datacenter(name).is_none()).collect();
+        // On one machine, a new datacenter shares the directory of the others.
+        let shared = self.archive.values().find(|location| location.is_relative()).cloned();
+        let shared = shared.filter(|shared| self.archive.values().all(|other| other.url == shared.url));
         for name in &names {
+            if let Some(shared) = &shared {
+                self.archive.entry(name.clone()).or_insert_with(|| ArchiveLocation::new(&shared.url));
+            }
             self.refill_location(name);
         }
     }

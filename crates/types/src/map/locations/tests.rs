@@ -36,6 +36,18 @@ fn with_lost(map: &ClusterMap, name: &str, lost: bool) -> ClusterMap {
 }
 
 #[test]
+fn new_datacenter_shares_only_a_relative_directory() {
+    let start = |url: &str| {
+        let mut map = archiving();
+        map.archive.values_mut().for_each(|location| location.url = url.to_owned());
+        map.archive.remove(&"lax".into());
+        map.start(moving_target(), 5, 1_000).map(|next| next.archive[&"lax".into()].clone())
+    };
+    assert!(start("../archive").is_ok_and(|location| location.url == "../archive" && location.filling));
+    assert!(start("/mnt/archive").is_err() && start("s3://bucket").is_err());
+}
+
+#[test]
 fn first_locations_are_complete_and_setting_them_again_changes_nothing() {
     let map = archiving();
     assert_eq!((map.version, map.cutover, map.filling_locations().count()), (2, 2, 0));
