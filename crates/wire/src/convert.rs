@@ -4,6 +4,7 @@
 //! error ends the call or stream, and never the process.
 
 mod archive;
+mod archive_errors;
 pub mod chunked_payload;
 mod compaction;
 mod envelope;
@@ -16,6 +17,7 @@ mod releases;
 mod stored_batch;
 mod transactions;
 
+pub use archive_errors::{archive_loading, archive_unreadable, is_archive_loading, is_archive_unreadable};
 pub use compaction::{KeptId, KeptIds, is_recipient, recipient_bits};
 pub use malformed::{Malformed, number};
 pub use producer_seq::{

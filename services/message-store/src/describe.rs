@@ -10,6 +10,7 @@ use trunkline_wire::internal::{DescribeTopicsResponse, StoreFindTimeRequest, Top
 use crate::error::{StoreError, WorkerStopped};
 use crate::hidden_logs::delay::Schedulers;
 use crate::mailbox::input::{DescribeInput, DescribedTopic};
+use crate::read::archived::backlog;
 use crate::read::compacted::CompactedLog;
 use crate::read::lookup::{last_restored, open_bounds};
 use crate::read::redriven::{self, LastRuns};
@@ -30,6 +31,8 @@ pub(crate) async fn serve(
     if queries.len() > TOPIC_QUERIES_MAX {
         return Err(StoreError::Invalid("queries", "must have at most 256 entries"));
     }
+    // A full call belongs to a scan, whose further calls must not wait for an object store. The next scan gets the results.
+    let may_wait = queries.len() < TOPIC_QUERIES_MAX;
     let mut topics = vec![unavailable(); queries.len()];
     for (worker, rpc) in workers.all().iter().enumerate() {
         let is_own = |index: &usize| workers.index_of(TopicId(queries[*index].topic_id).bucket()) == worker;
@@ -38,7 +41,7 @@ pub(crate) async fn serve(
             continue;
         }
         let own: Vec<TopicQuery> = indexes.iter().map(|&index| queries[index]).collect();
-        let described = describe(rpc, &own, with_unordered).await?;
+        let described = describe(rpc, &own, with_unordered, may_wait).await?;
         for (index, description) in indexes.into_iter().zip(described) {
             topics[index] = description;
         }
@@ -46,11 +49,13 @@ pub(crate) async fn serve(
     Ok(DescribeTopicsResponse { topics })
 }
 
-/// The worker describes the topics, and this task reads the older commit times from disk.
+/// The worker describes the topics, and this task reads the older commit times from disk. See [`backlog::complete`] for
+/// `may_wait`.
 async fn describe(
     rpc: &RpcContext,
     queries: &[TopicQuery],
     with_unordered: bool,
+    may_wait: bool,
 ) -> Result<Vec<TopicDescription>, StoreError> {
     let (mut described, on_disk) = rpc
         .handle
@@ -62,7 +67,8 @@ async fn describe(
     let mut by_topic = Vec::from_iter(queries.iter().zip(&mut described));
     by_topic.sort_by_key(|(query, _)| query.topic_id);
     let mut last_runs = LastRuns::default();
-    for (query, DescribedTopic { description: found, last_restored, compaction }) in by_topic {
+    for (query, DescribedTopic { description: found, last_restored, compaction, archive }) in by_topic {
+        let query = &backlog::local_query(query, archive.as_ref());
         let topic = TopicId(query.topic_id);
         if rpc.diverged.check(topic.bucket()).is_err() {
             *found = unavailable();
@@ -88,6 +94,7 @@ async fn describe(
             *found = unavailable();
         }
     }
+    backlog::complete(rpc, queries, &mut described, may_wait).await;
     Ok(described.into_iter().map(|topic| topic.description).collect())
 }
 
@@ -180,7 +187,7 @@ pub(crate) fn on_input(
     sizes: &mut TopicSizes,
     schedulers: &Schedulers,
     is_copying: impl Fn(u16) -> bool,
-    DescribeInput { queries, with_unordered, reply }: DescribeInput,
+    DescribeInput { mut queries, with_unordered, reply }: DescribeInput,
 ) {
     let mut describe = |store: &mut StoreState, query: &TopicQuery| {
         let id = TopicId(query.topic_id);
@@ -209,7 +216,9 @@ pub(crate) fn on_input(
         TopicDescription { stats, ..found }
     };
     let mut topics = Vec::with_capacity(queries.len());
-    for query in &queries {
+    for query in &mut queries {
+        let archive = backlog::archive_of(store.catalog.topic(TopicId(query.topic_id)), query);
+        *query = backlog::local_query(query, archive.as_ref());
         let mut description = describe(store, query);
         description.has_unordered =
             with_unordered && store.catalog.logs().may_have_unordered(TopicId(query.topic_id));
@@ -221,7 +230,7 @@ pub(crate) fn on_input(
         }
         let compaction = store.catalog.topic(TopicId(query.topic_id)).and_then(|topic| topic.compaction);
         description.has_redrives = store.catalog.producers().has_redrives(TopicId(query.topic_id));
-        topics.push(DescribedTopic { description, last_restored, compaction });
+        topics.push(DescribedTopic { description, last_restored, compaction, archive });
     }
     // If a message's row is not on disk yet, a lookup finds an earlier row, whose time can be days older.
     // Redriven copies are found by their rows too.

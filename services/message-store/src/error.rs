@@ -10,7 +10,7 @@ use trunkline_ports::StorageError;
 use trunkline_rpc::StreamClosed;
 use trunkline_types::limits::OVERLOAD_RETRY;
 use trunkline_types::{GroupId, Incarnation, MessageId, NodeId};
-use trunkline_wire::convert::Malformed;
+use trunkline_wire::convert::{Malformed, archive_loading, archive_unreadable};
 
 /// The reason why a message store failed to start.
 #[derive(Debug, Error)]
@@ -124,6 +124,17 @@ pub(crate) enum StoreError {
     LoadingSizes,
     #[error("the payload's transfer to this store has stalled")]
     PayloadStalled,
+    #[error("this store lacks the index of some archived messages; use another replica")]
+    ArchiveIncomplete,
+    /// The requests continue, so a retry at this store finds their results.
+    #[error("the archived messages are still being loaded from the object store; retry")]
+    ArchiveLoading,
+    /// The text names the object and the cause.
+    #[error("{0}")]
+    ArchiveUnreadable(String),
+    /// The same, for an object that is intact in no location.
+    #[error("{0}")]
+    ArchiveLost(String),
 
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -185,7 +196,9 @@ impl From<StoreError> for Status {
             E::FollowsRejected => status::unavailable(reason::ORDER_NOT_KEPT, message),
             E::Draining => status::unavailable(reason::DRAINING, message),
             E::Diverged(group) => status::diverged(group),
-            E::CopyingIndex | E::LoadingSizes | E::NotIndexed(_) => {
+            E::ArchiveLoading => archive_loading(message),
+            E::ArchiveUnreadable(_) => archive_unreadable(message),
+            E::ArchiveIncomplete | E::CopyingIndex | E::LoadingSizes | E::NotIndexed(_) => {
                 status::unavailable(reason::STALE, message)
             }
             E::Behind | E::PayloadStalled | E::Repair(_, RepairError::Deleted | RepairError::Unreachable) => {
@@ -193,6 +206,7 @@ impl From<StoreError> for Status {
             }
             E::Storage(StorageError::Corrupt(_))
             | E::IndexGap
+            | E::ArchiveLost(_)
             | E::ChunkUnreadable(_)
             | E::Repair(_, RepairError::Lost) => Self::data_loss(message),
             E::Storage(StorageError::Full(_) | StorageError::Failed(_))

@@ -2,12 +2,14 @@
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | [`cache`] | Loads and caches footers and blocks for reads. |
 //! | [`encryption`] | Encrypts and authenticates the parts of an object. |
 //! | [`format`] | Writes and decodes the blocks and the index. |
 //! | [`location`] | Makes the requests to one location, and tracks its failures. |
 //! | [`locations`] | Selects the locations of the cluster map, and reads from the first that has intact bytes. |
 //! | [`marker`] | Checks that a location belongs to this cluster, and to this store's keys. |
 
+pub(crate) mod cache;
 pub(crate) mod encryption;
 pub(crate) mod format;
 pub(crate) mod location;

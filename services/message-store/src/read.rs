@@ -8,10 +8,15 @@
 //! ([`cold`]) and commit times ([`times`]) from disk.
 //! [`timestamps`] indexes and finds the timestamps of records. [`compacted`] reads the compacted part of a partition.
 //! [`aborted`] skips the records of aborted transactions. [`ends`] reports the ends of many partitions at once.
+//!
+//! A read of [`archived`] messages waits in a task of its own, without a disk permit and outside the window. Its result then takes
+//! its turn among the disk reads.
 
 mod aborted;
+pub(crate) mod archived;
 pub(crate) mod cold;
 pub(crate) mod compacted;
+mod complete;
 pub(crate) mod duplicates;
 mod ends;
 pub(crate) mod lookup;
@@ -29,7 +34,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_api::Message as _;
 use trunkline_ordering::store::TopicIndex;
-use trunkline_ports::NodeContext;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::{
     LOG_PARTITIONS_MAX, READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX,
 };
@@ -43,11 +48,9 @@ use self::timestamps::OpenBlocks;
 use self::waiting::{PendingRead, ReadQueue, WaitingReads};
 use crate::error::StoreError;
 use crate::mailbox::disk_permits::DiskReadPermits;
-use crate::mailbox::input::{PreparedRead, ReadInput, ReadLookup};
+use crate::mailbox::input::{FoundMessages, PreparedRead, ReadInput, ReadLookup};
 use crate::mailbox::stream_queue::StreamTx;
-use crate::metrics::Metrics;
 use crate::rpc_context::RpcContext;
-use crate::rpc_context::diverged::DivergedGroups;
 use crate::state::StoreState;
 
 /// Disk reads start only while fewer bytes than this are in flight. The rest of the window is reserved for
@@ -67,6 +70,8 @@ struct ReadStream {
     /// reads from memory.
     disk_queue: ReadQueue,
     disk_permits: DiskReadPermits,
+    /// The reads of archived messages that have no result yet, by tag.
+    fetching: BTreeMap<u64, (PendingRead, TaskGuard)>,
     /// The topic and the message ID of each waiting read, by tag.
     waits: BTreeMap<u64, (TopicId, MessageId)>,
     /// The total counted bytes of the results sent.
@@ -97,16 +102,32 @@ impl ReadStream {
         self.waits.remove(&pending.tag);
         self.ready.push_back(PendingRead { ready_at: Instant::now(), ..pending });
     }
+
+    /// Queues the result of a read of archived messages, unless the read has been cancelled.
+    fn on_fetched(&mut self, tag: u64, result: Result<FoundMessages, StoreError>) {
+        let Some((pending, _task)) = self.fetching.remove(&tag) else { return };
+        match result {
+            Ok(found) => self.disk_queue.push_back(PendingRead { fetched: Some(Box::new(found)), ..pending }),
+            Err(error) => self.mark_ready(PendingRead { rejection: Some(Box::new(error)), ..pending }),
+        }
+    }
+}
+
+/// The next step of a read that has been looked up.
+#[allow(clippy::large_enum_variant, reason = "it is matched at once")]
+enum Step {
+    Send(PreparedRead),
+    /// It needs the disk, and no permit is available.
+    AwaitDisk(PendingRead),
+    /// Its messages are archived.
+    Fetch(PendingRead, ReadLookup),
 }
 
 /// All `Reads` streams and their waiting reads.
 ///
 /// The parameter `is_copying` returns whether the index of an ordering group is being copied to this store.
-#[derive(Debug)]
 pub(crate) struct Readers {
-    ctx: NodeContext,
-    diverged: DivergedGroups,
-    metrics: Metrics,
+    rpc: Arc<RpcContext>,
     /// Wakes the worker.
     wake: Arc<Notify>,
     streams: BTreeMap<u64, ReadStream>,
@@ -122,13 +143,10 @@ pub(crate) struct Readers {
 
 impl Readers {
     pub(crate) fn new(rpc: &RpcContext, wake: Arc<Notify>) -> Self {
-        let RpcContext { ctx, diverged, metrics, .. } = rpc.clone();
         let (streams, waiting, read_at, open_blocks, compacted) = Default::default();
-        let waiting_queries = WaitingQueries::new(ctx.map().partition_layout());
+        let waiting_queries = WaitingQueries::new(rpc.ctx.map().partition_layout());
         Self {
-            ctx,
-            diverged,
-            metrics,
+            rpc: Arc::new(rpc.clone()),
             wake,
             streams,
             waiting,
@@ -165,7 +183,18 @@ impl Readers {
             }
             ReadInput::Read { request, reply } => {
                 let checked = lookup::check_replica(store, TopicId(request.topic_id));
-                drop(reply.send(checked.map(|()| lookup::read(store, &self.metrics, &request))))
+                drop(reply.send(checked.map(|()| lookup::read(store, &self.rpc.metrics, &request))))
+            }
+            ReadInput::Fetched { stream, tag, result } => {
+                if let Some(stream) = self.streams.get_mut(&stream) {
+                    stream.on_fetched(tag, *result);
+                }
+            }
+            ReadInput::Overtaken { stream, read, counted_bytes } => {
+                if let Some(reads) = self.streams.get_mut(&stream) {
+                    reads.sent_bytes -= counted_bytes;
+                    self.add_read(store, is_copying, stream, *read);
+                }
             }
             ReadInput::Times { query, reply } => drop(reply.send(lookup::times(store, query, is_copying))),
             ReadInput::SaveTimestamps { topic, block } => timestamps::save(store, topic, &block),
@@ -186,6 +215,9 @@ impl Readers {
             ReadInput::Flush { reply } => store.batcher.notify_when_durable(reply),
             ReadInput::FlushAborts { reply } => store.batcher.notify_when_aborts_durable(reply),
             ReadInput::Earliest { topic, reply } => drop(reply.send(lookup::earliest(store, topic))),
+            ReadInput::MaybeArchived { topic, reply } => {
+                let _ = reply.send(lookup::maybe_archived(store, topic, is_copying));
+            }
             ReadInput::DeclaredLostBelow { topic, reply } => {
                 let _ = reply.send(lookup::declared_lost_below(store, topic));
             }
@@ -198,6 +230,7 @@ impl Readers {
             ready: ReadQueue::default(),
             disk_queue: ReadQueue::default(),
             disk_permits: DiskReadPermits::new(self.wake.clone()),
+            fetching: BTreeMap::new(),
             waits: BTreeMap::new(),
             sent_bytes: 0,
             received_bytes: 0,
@@ -215,6 +248,7 @@ impl Readers {
                 waiting.cancel(topic, from, stream_id, *tag);
             }
             waiting_queries.cancel(stream_id, *tag);
+            stream.fetching.remove(tag);
         }
         if !cancelled.is_empty() {
             let cancelled: BTreeSet<u64> = cancelled.iter().copied().collect();
@@ -229,8 +263,18 @@ impl Readers {
         store: &StoreState,
         is_copying: &impl Fn(u16) -> bool,
         stream_id: u64,
-        TaggedRead { tag, read, wait, traceparent, principal_tag, timeout_ms, ends: query }: TaggedRead,
+        read: TaggedRead,
     ) {
+        let TaggedRead {
+            tag,
+            read,
+            wait,
+            traceparent,
+            principal_tag,
+            timeout_ms,
+            ends: query,
+            no_archive_wait,
+        } = read;
         let mut request = read.unwrap_or_default();
         let (_, bytes) = read_limits(&request);
         request.max_bytes = (bytes as u64).min(READ_RESPONSE_BYTES_MAX);
@@ -244,13 +288,15 @@ impl Readers {
             Some(query) => query.wait && ends::are_unchanged(store, query, uncommitted),
             None => wait && state.is_some(),
         };
-        let span = self.ctx.traces.child_span(Some(&traceparent), "read");
+        let span = self.rpc.ctx.traces.child_span(Some(&traceparent), "read");
         let ready_at = Instant::now();
         let deadline = (timeout_ms > 0).then(|| ready_at + Duration::from_millis(timeout_ms.into()));
         let mut pending = PendingRead {
             tag,
             request,
             ends: query.map(Box::new),
+            no_archive_wait,
+            fetched: None,
             rejection: None,
             span,
             ready_at,
@@ -295,7 +341,7 @@ impl Readers {
         let ReadRequest { topic_id, from, uncommitted, .. } = pending.request;
         let check = |topic: TopicId| -> Result<(), StoreError> {
             lookup::check_replica(store, topic)?;
-            self.diverged.check(topic.bucket())?;
+            self.rpc.diverged.check(topic.bucket())?;
             if is_copying(store.catalog.groups().group_of(topic.bucket()))
                 && store.catalog.topic(topic).is_none_or(|topic| MessageId(from) >= topic.ends(uncommitted).0)
             {
@@ -423,7 +469,7 @@ impl Readers {
         let (mut ready, mut disk_queue) =
             (std::mem::take(&mut stream.ready), std::mem::take(&mut stream.disk_queue));
         let (disk_permits, in_flight) = (stream.disk_permits.clone(), stream.in_flight_bytes());
-        let (mut results, mut bytes) = (Vec::new(), 0);
+        let (mut results, mut fetching, mut bytes) = (Vec::new(), Vec::new(), 0);
         while bytes < READ_RESPONSE_BYTES_MAX {
             let disk_permits = Some(&disk_permits).filter(|disk_permits| {
                 disk_permits.is_available() && in_flight + bytes < FROM_DISK_BYTES_MAX
@@ -433,16 +479,21 @@ impl Readers {
             let next = ready.pop_front().or_else(|| disk_permits.and_then(|_| disk_queue.pop_front()));
             let Some(pending) = next else { break };
             match self.prepare_read(store, pending, disk_permits) {
-                Ok(prepared) => {
+                Step::Send(prepared) => {
                     bytes += prepared.counted_bytes;
                     results.push(prepared);
                 }
-                Err(pending) => disk_queue.push_back(pending),
+                Step::AwaitDisk(pending) => disk_queue.push_back(pending),
+                Step::Fetch(pending, lookup) => {
+                    let task = self.start_fetch(stream_id, &pending, lookup);
+                    fetching.push((pending.tag, (pending, task)));
+                }
             }
         }
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             (stream.ready, stream.disk_queue) = (ready, disk_queue);
             stream.sent_bytes += bytes;
+            stream.fetching.extend(fetching);
             if !results.is_empty() {
                 stream.tx.send(results);
             }
@@ -450,34 +501,54 @@ impl Readers {
         true
     }
 
-    /// Looks up a read. Returns it as the error if it needs the disk and no permit is available.
-    #[allow(clippy::result_large_err, reason = "the caller queues the returned read")]
+    /// Starts the task that reads archived messages, and that sends [`ReadInput::Fetched`].
+    fn start_fetch(&self, stream: u64, pending: &PendingRead, lookup: ReadLookup) -> TaskGuard {
+        let (rpc, tag, request) = (self.rpc.clone(), pending.tag, pending.request);
+        let deadline = pending.no_archive_wait.then(Instant::now);
+        let fetch = async move {
+            let result = Box::new(rpc.find_messages(&request, lookup, deadline).await);
+            let _stopped = rpc.handle.send(ReadInput::Fetched { stream, tag, result }).await;
+        };
+        self.rpc.ctx.process.spawn("store-archive-read", fetch).abort_on_drop()
+    }
+
+    /// Looks up a read, unless its messages have been fetched.
     fn prepare_read(
         &self,
         store: &StoreState,
         mut pending: PendingRead,
         disk_permits: Option<&DiskReadPermits>,
-    ) -> Result<PreparedRead, PendingRead> {
-        let now = Instant::now();
-        let lookup = match pending.rejection.take() {
-            Some(error) => Err(*error),
-            None if pending.deadline.is_some_and(|deadline| deadline < now) => Err(StoreError::ReadExpired),
+    ) -> Step {
+        let (now, mut blocks) = (Instant::now(), Vec::new());
+        let lookup = match (pending.rejection.take(), pending.fetched.take()) {
+            (Some(error), _) => Err(*error),
+            (None, Some(fetched)) => {
+                blocks = fetched.blocks;
+                Ok(ReadLookup::Ready(fetched.response))
+            }
+            _ if pending.deadline.is_some_and(|deadline| deadline < now) => Err(StoreError::ReadExpired),
             // The store's role may have changed while the read was queued.
-            None => lookup::check_replica(store, TopicId(pending.request.topic_id)).map(|()| match &pending
-                .ends
-            {
-                Some(query) => ReadLookup::Ready(ends::look_up(store, query, pending.request.uncommitted)),
-                None => lookup::read(store, &self.metrics, &pending.request),
+            _ => lookup::check_replica(store, TopicId(pending.request.topic_id)).map(|()| {
+                match &pending.ends {
+                    Some(query) => {
+                        ReadLookup::Ready(ends::look_up(store, query, pending.request.uncommitted))
+                    }
+                    None => lookup::read(store, &self.rpc.metrics, &pending.request),
+                }
             }),
+        };
+        let lookup = match lookup {
+            Ok(archived @ ReadLookup::Archived { .. }) => return Step::Fetch(pending, archived),
+            other => other,
         };
         let (counted_bytes, disk_permit) = match &lookup {
             Ok(ReadLookup::Ready(found)) => {
                 let batch_bytes: usize = found.batches.iter().map(|batch| batch.encoded_len()).sum();
                 ((batch_bytes + size_of_val(found.ends.as_slice())) as u64, None)
             }
-            Ok(ReadLookup::Cold { .. } | ReadLookup::Compacted { .. } | ReadLookup::MaybeAborted(_)) => {
+            Ok(_) => {
                 let Some(disk_permit) = disk_permits.and_then(DiskReadPermits::try_acquire) else {
-                    return Err(pending);
+                    return Step::AwaitDisk(pending);
                 };
                 // Count the maximum size, because the actual size is not known yet.
                 let counted_bytes = pending.request.max_bytes;
@@ -487,7 +558,7 @@ impl Readers {
             Err(_) => (0, None),
         };
         let PendingRead { tag, request, span, .. } = pending;
-        Ok(PreparedRead { tag, request, lookup, counted_bytes, disk_permit, span })
+        Step::Send(PreparedRead { tag, request, lookup, counted_bytes, disk_permit, blocks, span })
     }
 
     /// Returns when the next waiting read times out on a message that is ordered but not readable.
@@ -495,9 +566,12 @@ impl Readers {
         self.waiting.due()
     }
 
-    /// Returns the number of reads that are ready and still queued.
+    /// Returns the number of reads that are ready, and still queued or being fetched.
     fn queued(&self) -> usize {
-        self.streams.values().map(|stream| stream.ready.len() + stream.disk_queue.len()).sum()
+        self.streams
+            .values()
+            .map(|stream| stream.ready.len() + stream.disk_queue.len() + stream.fetching.len())
+            .sum()
     }
 
     fn mark_ready(&mut self, reads: Vec<(u64, PendingRead)>) {

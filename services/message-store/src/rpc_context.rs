@@ -1,5 +1,6 @@
 //! The resources that RPC handlers share.
 
+pub(crate) mod archived_starts;
 pub(crate) mod backlog_cache;
 pub(crate) mod batch_spans;
 pub(crate) mod copy_limit;
@@ -24,9 +25,11 @@ use crate::error::{StoreError, WorkerStopped};
 use crate::mailbox::WorkerHandle;
 use crate::mailbox::input::{ReadInput, ReadLookup};
 use crate::metrics::Metrics;
+use crate::objects::cache::ObjectCache;
 use crate::objects::locations::Locations;
 use crate::repair::Repairer;
 use crate::repair::scrub::Scrubber;
+use crate::rpc_context::archived_starts::ArchivedStarts;
 use crate::rpc_context::backlog_cache::BacklogCache;
 use crate::rpc_context::batch_spans::BatchSpans;
 use crate::rpc_context::copy_limit::CopyLimit;
@@ -49,6 +52,8 @@ pub(crate) struct RpcContext {
     pub(crate) backlog_cache: BacklogCache,
     pub(crate) copy_limit: CopyLimit,
     pub(crate) locations: Locations,
+    pub(crate) object_cache: ObjectCache,
+    pub(crate) archived_starts: ArchivedStarts,
     pub(crate) repairer: Repairer,
     pub(crate) scrubber: Scrubber,
     pub(crate) metrics: Metrics,

@@ -27,11 +27,13 @@ use crate::hidden_logs::delay::Schedulers;
 use crate::layout::Layout;
 use crate::mailbox::{Input, WorkerHandle, WriteBudget};
 use crate::metrics::Metrics;
+use crate::objects::cache::ObjectCache;
 use crate::objects::locations::Locations;
 use crate::options::Options;
 use crate::repair::Repairer;
 use crate::repair::scrub::Scrubber;
 use crate::retention::usage::TopicUsage;
+use crate::rpc_context::archived_starts::ArchivedStarts;
 use crate::rpc_context::backlog_cache::BacklogCache;
 use crate::rpc_context::batch_spans::BatchSpans;
 use crate::rpc_context::copy_limit::CopyLimit;
@@ -69,6 +71,8 @@ struct Common {
     scrubber: Scrubber,
     copy_limit: CopyLimit,
     locations: Locations,
+    object_cache: ObjectCache,
+    archived_starts: ArchivedStarts,
     cold_reads: Arc<Semaphore>,
     finished_reads: Arc<AtomicU64>,
 }
@@ -115,10 +119,16 @@ pub fn start(
         let repairers = Vec::from_iter(workers.iter().map(|worker| worker.repairer.clone()));
         let first_rows: Arc<dyn Storage> = Arc::new(workers[0].journal.clone());
         let scrubber = Scrubber::start(&ctx, first_rows, repairers, options.scrub_interval, registry).await?;
+        let locations = Locations::new(ctx.clone(), archive);
+        let written_bytes = workers.iter().map(|worker| worker.metrics.written_bytes.clone()).collect();
+        let object_cache =
+            ObjectCache::new(&ctx, locations.clone(), options.archive.cache_bytes, written_bytes, registry);
         let common = Common {
             scrubber: scrubber.clone(),
             copy_limit: CopyLimit::new(&ctx),
-            locations: Locations::new(ctx.clone(), archive),
+            locations,
+            object_cache,
+            archived_starts: ArchivedStarts::new(),
             cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
             finished_reads: Arc::default(),
             options,
@@ -216,6 +226,8 @@ fn start_worker(
     let rpc = RpcContext {
         copy_limit: common.copy_limit.clone(),
         locations: common.locations.clone(),
+        object_cache: common.object_cache.clone(),
+        archived_starts: common.archived_starts.clone(),
         diverged: DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged),
         chunk_disk: ChunkDisk::new(storage.clone(), space.clone()),
         cold_reads: common.cold_reads.clone(),

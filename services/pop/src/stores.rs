@@ -34,6 +34,7 @@ use trunkline_position::Filters;
 use trunkline_rpc::trace;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 use trunkline_types::{MessageId, NodeId, TopicId};
+use trunkline_wire::convert::{is_archive_loading, is_archive_unreadable};
 use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::store_service::{FIND_TIME, READ};
 use trunkline_wire::internal::{
@@ -145,6 +146,9 @@ pub(crate) struct ReadRange<'a> {
     pub(crate) isolation: Isolation,
     /// Whether redriven copies are returned. Otherwise their IDs are gaps, because each is meant for one subscription.
     pub(crate) includes_redriven: bool,
+    /// If set, a read without a `wait` fails at once while the store loads its first message from an object store. See
+    /// [`ReadError::is_loading`].
+    pub(crate) no_archive_wait: bool,
 }
 
 impl ReadRange<'_> {
@@ -169,6 +173,7 @@ impl ReadRange<'_> {
             filter: None,
             isolation: Isolation::Committed,
             includes_redriven: false,
+            no_archive_wait: false,
         }
     }
 }
@@ -208,6 +213,13 @@ pub(crate) enum ReadError {
     /// No store served the read. Holds the last error, if there was one.
     #[error("no store could be read")]
     Unreachable(#[source] Option<Status>),
+}
+
+impl ReadError {
+    /// Returns whether the store is still loading archived messages, for which the read did not wait.
+    pub(crate) fn is_loading(&self) -> bool {
+        matches!(self, Self::Unreachable(Some(error)) if is_archive_loading(error))
+    }
 }
 
 const READS_QUEUED: PopError = PopError::Overloaded("the stores have too many reads queued; retry later");
@@ -313,6 +325,7 @@ impl StoreClient {
                         .filter(|_| tried.corrupt_count == 0)
                         .ok_or(ReadError::Unreachable(Some(error.into())));
                 }
+                Err(error) if is_archive_loading(&error) => return Err(ReadError::Unreachable(Some(error))),
                 Ok(ReadOutcome::Corrupt) | Err(_) if candidate.is_fallback => {}
                 Ok(ReadOutcome::Corrupt) => tried.corrupt_count += 1,
                 Err(_) if tried.is_overloaded => {}
@@ -513,8 +526,9 @@ impl StoreClient {
             let is_last = index + 1 == candidates.len();
             // With a fallback, a store that does not respond must leave time for the rest of the call.
             let is_only_source = is_last && fallback.is_none();
-            let until = if is_only_source { deadline } else { deadline.min(self.failure_deadline()) };
-            match self.peers.call(only_candidate, FIND_TIME, &request, until).await {
+            let until = || if is_only_source { deadline } else { deadline.min(self.failure_deadline()) };
+            let call = || self.peers.call(only_candidate, FIND_TIME, &request, until());
+            match repeat_while_loading(deadline, call).await {
                 Ok(found) if found.topic_deleted => return Err(PopError::TopicDeleted),
                 Ok(found) if !found.unknown_topic && is_complete(&found) => return Ok(found),
                 Ok(found) => fallback = fallback.into_iter().chain([found]).max_by_key(|found| found.next_id),
@@ -585,7 +599,7 @@ impl StoreClient {
                     may_wait = true;
                 }
                 ReadOutcome::Batch(batch) if batch.has_unresolved_times => {
-                    let resolved = Box::pin(self.resolve_times(topic, response)).await?;
+                    let resolved = Box::pin(self.resolve_times(topic, response, range.deadline)).await?;
                     return Ok(self.decode(range, form, &resolved, candidate));
                 }
                 outcome => return Ok(outcome),
@@ -594,7 +608,12 @@ impl StoreClient {
     }
 
     /// Returns a copy of `response` whose records have their final due times and ends of TTLs.
-    async fn resolve_times(&self, topic: TopicId, response: &ReadResponse) -> Result<SharedResponse, Status> {
+    async fn resolve_times(
+        &self,
+        topic: TopicId,
+        response: &ReadResponse,
+        deadline: Instant,
+    ) -> Result<SharedResponse, Status> {
         let (mut first, last) = (MessageId(response.first_id), MessageId(response.last_id()));
         let (mut rows, mut holds, mut covered) = (Vec::new(), Vec::new(), MessageId(0));
         // A call covers fewer IDs than a response can have, and only the first ID of each batch is needed.
@@ -607,7 +626,7 @@ impl StoreClient {
                 };
                 let query = StoreFindTimeRequest { id: first.0, rows_until: covered.0, ..Default::default() };
                 let is_complete = |found: &StoreFindTimeResponse| has_time(found) && has_holds(found);
-                let found = self.find_time(topic, query, is_complete, self.failure_deadline()).await;
+                let found = self.find_time(topic, query, is_complete, deadline).await;
                 let found = found.map_err(|error| error.to_status())?;
                 if !has_holds(&found) {
                     return Err(PopError::StoresUnreachable.to_status());
@@ -640,6 +659,7 @@ impl StoreClient {
                 bytes_max: range.bytes_max,
                 long_poll,
                 uncommitted: range.isolation.reads_uncommitted(),
+                no_archive_wait: range.no_archive_wait && !long_poll,
                 may_linger: range.may_linger,
                 deadline,
                 traceparent: trace::current(),
@@ -769,6 +789,21 @@ impl StoreClient {
     }
 }
 
+/// Repeats `call` at one store while that is loading archived messages, at most until `deadline`.
+async fn repeat_while_loading<T, F: Future<Output = Result<T, Status>>>(
+    deadline: Instant,
+    call: impl Fn() -> F,
+) -> Result<T, Status> {
+    loop {
+        let earliest_retry = Instant::now() + PAUSE;
+        match call().await {
+            Err(error) if is_archive_loading(&error) && Instant::now() + PAUSE < deadline => {}
+            result => return result,
+        }
+        tokio::time::sleep_until(earliest_retry).await;
+    }
+}
+
 /// Sleeps for `pause`, but at most until `until`, so that early empty responses do not cause a busy loop.
 async fn pause_after_empty(pause: Duration, until: Instant) {
     let now = Instant::now();
@@ -788,7 +823,9 @@ impl From<ReadError> for PopError {
         match error {
             ReadError::Deleted => Self::TopicDeleted,
             ReadError::Corrupt(id) => Self::Corrupt(id),
-            ReadError::Unreachable(Some(status)) if status.code() == Code::ResourceExhausted => {
+            ReadError::Unreachable(Some(status))
+                if status.code() == Code::ResourceExhausted || is_archive_unreadable(&status) =>
+            {
                 Self::Rpc(status)
             }
             ReadError::Unreachable(_) => Self::StoresUnreadable,

@@ -39,6 +39,7 @@ impl From<ArchivedObject> for internal::ArchivedObject {
             message_bytes: object.message_bytes,
             commit_time_max_ms: object.commit_time_max_ms,
             timestamp_max_ms: object.timestamp_max_ms,
+            aborted: object.aborted,
         }
     }
 }
@@ -63,6 +64,7 @@ impl TryFrom<&internal::ArchivedObject> for ArchivedObject {
             message_bytes: number(object.message_bytes, "object.message_bytes")?,
             commit_time_max_ms: object.commit_time_max_ms,
             timestamp_max_ms: object.timestamp_max_ms,
+            aborted: number(object.aborted, "object.aborted")?,
         })
     }
 }

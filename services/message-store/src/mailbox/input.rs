@@ -9,8 +9,9 @@ use std::sync::atomic::AtomicBool;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
-use trunkline_ordering::store::{CopiedTopic, Discarded, Hold, IndexRun, LogNo};
+use trunkline_ordering::store::{ArchiveIndex, CopiedTopic, Discarded, Hold, IndexRun, LogNo, SizeTracker};
 use trunkline_ports::{Batch, Span};
+use trunkline_types::archive::ArchivedObject;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{
     Bucket, Incarnation, IntervalSet, LogId, LogPrefix, MessageId, NodeId, ProducerId, ProducerSeq, Sequence,
@@ -139,6 +140,10 @@ pub(crate) enum ReadInput {
     Opened { stream: u64, tx: StreamTx<Vec<PreparedRead>> },
     /// New reads, cancellations and flow control from a `Reads` stream.
     Reads { stream: u64, reads: Vec<TaggedRead>, cancelled: Vec<u64>, received_bytes: u64 },
+    /// A read of archived messages for a `Reads` stream has ended.
+    Fetched { stream: u64, tag: u64, result: Box<Result<FoundMessages, StoreError>> },
+    /// An upload has overtaken a disk read of a `Reads` stream. The read starts again, and its `counted_bytes` no longer count.
+    Overtaken { stream: u64, read: Box<TaggedRead>, counted_bytes: u64 },
     /// Returns the in-memory state needed to look up a topic's commit times.
     Times { query: TimesQuery, reply: oneshot::Sender<Result<Option<TopicTimes>, StoreError>> },
     /// Saves a block that a lookup by timestamp has read.
@@ -157,6 +162,8 @@ pub(crate) enum ReadInput {
     CompactedPartitions { reply: oneshot::Sender<Vec<CompactedPartition>> },
     /// Returns the lowest ID in the topic's own log.
     Earliest { topic: TopicId, reply: oneshot::Sender<Option<MessageId>> },
+    /// Returns the IDs that may be archived. During an index copy, they can be more than those that are.
+    MaybeArchived { topic: TopicId, reply: oneshot::Sender<Range<MessageId>> },
     /// Returns the number of consecutive deduplication keys, from this one on, whose messages are known to have had an ID.
     /// Replies only after the index rows of those messages are durable.
     CountSequenced { topic: TopicId, key: ProducerSeq, reply: oneshot::Sender<u64> },
@@ -189,6 +196,45 @@ pub(crate) struct ExpiryInput {
     pub(crate) reply: oneshot::Sender<()>,
 }
 
+/// A request from the tasks that archive messages.
+#[derive(Debug)]
+pub(crate) enum ArchiveInput {
+    /// Lists the next partitions from the ID `from` on.
+    List { from: TopicId, reply: oneshot::Sender<LocalPartitions> },
+    /// Returns `None` if this store cannot serve the partition now.
+    Get { topic: TopicId, reply: oneshot::Sender<Option<LocalPartition>> },
+}
+
+/// One page of the partitions of which this store is a replica. It omits hidden logs and deleted topics.
+#[derive(Debug)]
+pub(crate) struct LocalPartitions {
+    pub(crate) partitions: Vec<LocalPartition>,
+    /// The ID at which the next page starts, or `None` if this is the last one.
+    pub(crate) next: Option<TopicId>,
+    /// The bytes of all messages that the worker has received. The number falls when the worker loses a bucket.
+    pub(crate) received_bytes: u64,
+}
+
+/// A partition's local messages at this store, and a summary of its archived ones.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalPartition {
+    pub(crate) topic: TopicId,
+    /// The IDs of its own log that are readable, and that no open transaction holds back.
+    pub(crate) ids: Range<MessageId>,
+    pub(crate) sizes: SizeTracker,
+    pub(crate) options: Arc<TopicOptions>,
+    pub(crate) has_compacted_part: bool,
+    /// The ID after the last aborted one, or 0.
+    pub(crate) aborted_below: MessageId,
+    pub(crate) next_serial: u64,
+    pub(crate) first_object: Option<ArchivedObject>,
+    /// The ID after the last object, or 0 if there is none.
+    pub(crate) archived_below: MessageId,
+    /// The number of objects, and their total size in bytes.
+    pub(crate) objects: u64,
+    pub(crate) object_bytes: u64,
+}
+
 /// A request to measure the topics of some buckets for the storage quotas.
 #[derive(Debug)]
 pub(crate) struct MeasureInput {
@@ -213,6 +259,8 @@ pub(crate) struct DescribedTopic {
     /// The last restored ID, or 0 if the topic was not restored or the query needs no commit time.
     pub(crate) last_restored: MessageId,
     pub(crate) compaction: Option<Compaction>,
+    /// Set if the query's backlog starts with archived messages. `description` then leaves those out.
+    pub(crate) archive: Option<Arc<ArchiveIndex>>,
 }
 
 /// The result of looking up a read in the worker's memory.
@@ -227,6 +275,26 @@ pub(crate) enum ReadLookup {
     MaybeAborted(ReadResponse),
     /// The messages from the response's `first_id` on must be read from the compacted log.
     Compacted { response: ReadResponse, compaction: Compaction },
+    /// The messages from the response's `first_id` on must be read from the first of `objects`. The others follow it. There are none
+    /// if this store lacks rows.
+    Archived { response: ReadResponse, objects: Vec<ArchivedObject> },
+}
+
+/// A block of the cache of archived messages. Its memory counts toward that cache until it is dropped.
+pub(crate) type HeldBlock = Arc<dyn std::fmt::Debug + Send + Sync>;
+
+/// The result of a read.
+#[derive(Debug)]
+pub(crate) struct FoundMessages {
+    pub(crate) response: ReadResponse,
+    /// The blocks whose memory the batches share.
+    pub(crate) blocks: Vec<HeldBlock>,
+}
+
+impl From<ReadResponse> for FoundMessages {
+    fn from(response: ReadResponse) -> Self {
+        Self { response, blocks: Vec::new() }
+    }
 }
 
 impl ReadLookup {
@@ -235,17 +303,20 @@ impl ReadLookup {
         let (Self::Ready(response)
         | Self::Cold { response, .. }
         | Self::MaybeAborted(response)
-        | Self::Compacted { response, .. }) = self;
+        | Self::Compacted { response, .. }
+        | Self::Archived { response, .. }) = self;
         ReadResponse { batches: Vec::new(), ..response }
     }
 
-    /// Returns a value that differs between two lookups of one read if a compaction has moved its messages in between.
-    pub(crate) fn source(&self) -> (u64, Option<Compaction>) {
+    /// Returns a value that differs between two lookups of one read if a compaction, an upload or a replacement has moved its
+    /// messages in between, or if their object has expired.
+    pub(crate) fn source(&self) -> (u64, Option<Compaction>, Option<ArchivedObject>) {
         match self {
             Self::Ready(response) | Self::Cold { response, .. } | Self::MaybeAborted(response) => {
-                (response.compacted_below, None)
+                (response.compacted_below, None, None)
             }
-            Self::Compacted { compaction, .. } => (compaction.below.0, Some(*compaction)),
+            Self::Compacted { compaction, .. } => (compaction.below.0, Some(*compaction), None),
+            Self::Archived { objects, .. } => (0, None, Some(objects.first().copied().unwrap_or_default())),
         }
     }
 }
@@ -260,6 +331,8 @@ pub(crate) struct PreparedRead {
     pub(crate) counted_bytes: u64,
     /// Held until the disk read finishes. `None` if the read does not need the disk.
     pub(crate) disk_permit: Option<DiskReadPermit>,
+    /// See [`FoundMessages::blocks`].
+    pub(crate) blocks: Vec<HeldBlock>,
     /// The read's tracing span, which ends when this value is dropped.
     pub(crate) span: Option<Span>,
 }
@@ -291,6 +364,7 @@ pub(crate) struct TopicTimes {
     /// The lowest ID in the topic's own log.
     pub(crate) earliest: MessageId,
     pub(crate) compaction: Option<Compaction>,
+    pub(crate) archive: Option<Arc<ArchiveIndex>>,
     /// The next ID, according to the order events applied so far.
     pub(crate) next: MessageId,
     /// The last restored ID, or 0 if the topic was not restored.
@@ -315,6 +389,7 @@ pub(crate) struct PartitionView {
     /// The ID after the last aborted one, or 0.
     pub(crate) aborted_below: MessageId,
     pub(crate) compaction: Option<Compaction>,
+    pub(crate) archive: Option<Arc<ArchiveIndex>>,
     pub(crate) options: Arc<TopicOptions>,
 }
 
@@ -361,6 +436,8 @@ pub(crate) struct IndexSnapshot {
     pub(crate) in_memory: BTreeSet<LogNo>,
     pub(crate) topics: Vec<internal::CopiedTopic>,
     pub(crate) producers: Vec<internal::CopiedProducer>,
+    /// The archives of the topics that are not deleted.
+    pub(crate) archives: Vec<(TopicId, Arc<ArchiveIndex>)>,
     pub(crate) incarnations_ended: Vec<IncarnationsEnded>,
     pub(crate) everywhere: u64,
     /// Logs with this number or a higher one were opened after the snapshot.
@@ -388,6 +465,7 @@ pub(crate) struct IndexPart {
     pub(crate) times: Vec<(TopicId, MessageId, u64)>,
     pub(crate) aborted: Vec<(TopicId, Range<MessageId>)>,
     pub(crate) holds: Vec<(TopicId, Hold)>,
+    pub(crate) objects: Vec<(TopicId, Vec<ArchivedObject>)>,
     /// The number of records whose order the rest of the stream contains, as far as its logs have been listed.
     pub(crate) records_left: u64,
     /// True for the last message of a complete copy.

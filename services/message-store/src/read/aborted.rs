@@ -1,16 +1,20 @@
 //! Hides the records of aborted transactions (I15).
 //!
 //! A partition can have any number of aborted ranges, so the worker knows only where the last one ends. A read below that ID
-//! looks them up on disk.
+//! looks them up on disk. Those of archived messages are in the footers of their objects.
 
 use std::ops::Range;
+use std::sync::Arc;
 
+use tokio::time::Instant;
+use trunkline_ordering::store::ArchiveIndex;
 use trunkline_types::{IntervalSet, MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
 
 use crate::disk::rows;
 use crate::error::StoreError;
 use crate::mailbox::input::ReadInput;
+use crate::read::archived::{Objects, state_of};
 use crate::read::cold;
 use crate::read::lookup::read_limits;
 use crate::rpc_context::RpcContext;
@@ -31,10 +35,48 @@ impl RpcContext {
         ids: Range<MessageId>,
         ranges_max: usize,
     ) -> Result<IntervalSet, StoreError> {
-        Ok(self.aborted_rows(topic, ids, ranges_max).await?.into_iter().collect())
+        self.aborted_until(topic, ids, ranges_max, None).await
     }
 
-    /// Like [`Self::aborted`], but does not join adjacent ranges.
+    /// Like [`Self::aborted`], but waits for an object store only until `archive_deadline`.
+    async fn aborted_until(
+        &self,
+        topic: TopicId,
+        mut ids: Range<MessageId>,
+        ranges_max: usize,
+        archive_deadline: Option<Instant>,
+    ) -> Result<IntervalSet, StoreError> {
+        let mut ranges = Vec::new();
+        while !ids.is_empty() && ranges.len() < ranges_max {
+            let left = ranges_max - ranges.len();
+            let local = self.aborted_rows(topic, ids.clone(), left).await?;
+            // An upload purges the rows, so they count only for IDs that are still not archived.
+            let archive = self.archive_index(topic).await?;
+            let has_ids = |archive: &Arc<ArchiveIndex>| {
+                archive.state().first().is_some() && ids.start < archive.state().below
+            };
+            let Some(archive) = archive.filter(has_ids) else {
+                ranges.extend(local);
+                break;
+            };
+            match Box::pin(Objects::new(self, topic, archive_deadline).aborted(&archive, ids.clone(), left))
+                .await
+            {
+                Ok(archived) => {
+                    ranges.extend(archived);
+                    ids.start = archive.state().below;
+                }
+                Err(error) if state_of(self.archive_index(topic).await?.as_ref()) == archive.state() => {
+                    return Err(error);
+                }
+                // The object may have been replaced, or have expired.
+                Err(_) => {}
+            }
+        }
+        Ok(ranges.into_iter().collect())
+    }
+
+    /// Like [`Self::aborted`], but only for IDs of the topic's own log, and does not join adjacent ranges.
     async fn aborted_rows(
         &self,
         topic: TopicId,
@@ -50,7 +92,7 @@ impl RpcContext {
         Ok(ranges.into_iter().map(|range| range.start.max(ids.start).0..range.end.min(ids.end).0).collect())
     }
 
-    /// Returns how many of `ids` are aborted. The conditions of [`Self::aborted`] apply.
+    /// Returns how many of `ids`, which must not be archived, are aborted. The conditions of [`Self::aborted`] apply.
     ///
     /// The count of each full page of rows is cached, so a later call reads only the pages at the two ends of its range.
     pub(crate) async fn count_aborted(&self, topic: TopicId, ids: Range<u64>) -> Result<u64, StoreError> {
@@ -81,8 +123,8 @@ impl RpcContext {
         mut response: ReadResponse,
     ) -> Result<ReadResponse, StoreError> {
         let (first, end) = (response.first_id, response.watermark + 1);
-        let aborted =
-            self.aborted(TopicId(request.topic_id), MessageId::range(first..end), SKIPPED_RANGES_MAX).await?;
+        let (topic, ids) = (TopicId(request.topic_id), MessageId::range(first..end));
+        let aborted = IntervalSet::from_iter(self.aborted_rows(topic, ids, SKIPPED_RANGES_MAX).await?);
         let gap = aborted.iter().next().unwrap_or(end..end);
         if first < gap.start {
             // A transaction has only whole batches, so the last batch within this limit ends before the gap.
@@ -133,12 +175,18 @@ impl RpcContext {
 
     /// Fails with [`StoreError::MessageNotFound`] if a read would hide the message `id`. The caller must then check that it has
     /// not expired.
-    pub(crate) async fn check_committed(&self, topic: TopicId, id: MessageId) -> Result<(), StoreError> {
+    pub(crate) async fn check_committed(
+        &self,
+        topic: TopicId,
+        id: MessageId,
+        archive_deadline: Instant,
+    ) -> Result<(), StoreError> {
         let request = ReadRequest { topic_id: topic.0, from: u64::MAX, ..ReadRequest::default() };
         self.check_read(&request)?;
         let bounds = self.look_up(request).await?.into_bounds();
         let is_hidden = id.0 > bounds.watermark
-            || (id.0 < bounds.aborted_below && !self.aborted(topic, id..id + 1, 1).await?.is_empty());
+            || (id.0 < bounds.aborted_below
+                && !self.aborted_until(topic, id..id + 1, 1, Some(archive_deadline)).await?.is_empty());
         if is_hidden { Err(StoreError::MessageNotFound(id)) } else { Ok(()) }
     }
 }

@@ -30,7 +30,7 @@ const LATE_MESSAGES_MAX: u64 = 64;
 /// the producer can reuse the numbers of the five that it had in flight.
 const TRANSACTIONAL_ROWS_MAX: usize = 64;
 
-/// Reads messages that have consecutive IDs. Fails with [`StoreError::NotIndexed`] if they have been compacted, or if
+/// Reads messages that have consecutive IDs. Fails with [`StoreError::NotIndexed`] if they have been compacted or archived, or if
 /// the read would have to skip aborted ones.
 pub(crate) async fn read_own_log(rpc: &RpcContext, request: ReadRequest) -> Result<ReadResponse, StoreError> {
     let lookup = rpc.look_up(request).await?;
@@ -49,7 +49,7 @@ pub(crate) async fn complete_in_own_log(
             let _permit = rpc.acquire_disk_permit().await?;
             read(&*rpc.storage, &rpc.repairer, *request, found, runs).await
         }
-        ReadLookup::Compacted { .. } | ReadLookup::MaybeAborted(_) => {
+        ReadLookup::Compacted { .. } | ReadLookup::Archived { .. } | ReadLookup::MaybeAborted(_) => {
             Err(StoreError::NotIndexed(MessageId(request.from)))
         }
     }
@@ -98,7 +98,7 @@ async fn read(
     if response.batches.is_empty()
         && let Some((log, seqs)) = record_ranges.first()
     {
-        // The message may have been trimmed since the worker responded. The next read reports that.
+        // The message may have been trimmed or archived since the worker responded. The next read reports that.
         let earliest = repairer.earliest(topic).await;
         if earliest.is_none_or(|earliest| from < earliest) {
             return Ok(response);
@@ -186,7 +186,7 @@ pub(crate) async fn locate_closed(
 }
 
 /// Returns the state of a record according to this store's disk, and the number of records from there on that share it.
-/// `earliest` is the topic's lowest retained ID, or `None` if the topic is unknown or deleted.
+/// `earliest` is the first ID of the topic's own log, or `None` if the topic is unknown or deleted.
 pub(crate) async fn resolve(
     storage: &dyn Storage,
     handle: &WorkerHandle,
@@ -244,6 +244,13 @@ pub(crate) async fn resolve(
     }
     // A purged record stays readable for a while.
     response.on_disk &= !response.expired;
+    if response.expired {
+        let topic = TopicId(request.topic_id);
+        check_archive(
+            &mut response,
+            &handle.request(|reply| ReadInput::MaybeArchived { topic, reply }).await?,
+        );
+    }
     Ok(response)
 }
 
@@ -291,6 +298,18 @@ fn check_expiry(response: &mut ResolveResponse, id: MessageId, earliest: Option<
     if let Some(earliest) = earliest.filter(|earliest| id < *earliest) {
         response.expired = true;
         limit_count(response, earliest - id);
+    }
+}
+
+/// Reports trimmed messages as archived if they are among the `archived` IDs, or may be because their ID is no longer known.
+fn check_archive(response: &mut ResolveResponse, archived: &Range<MessageId>) {
+    let id = MessageId(response.message_id);
+    if archived.is_empty() {
+        return;
+    }
+    response.archived = id.0 == 0 || archived.contains(&id);
+    if !response.archived && id < archived.start {
+        limit_count(response, archived.start - id);
     }
 }
 
@@ -423,6 +442,22 @@ mod tests {
         for (sequence, expected) in [(2, Some((21, 2))), (3, Some((22, 1))), (4, None)] {
             let found = find_originals(&storage, topic, key(sequence)).await.unwrap();
             assert_eq!(found.map(|found| (found.id.0, found.count)), expected);
+        }
+    }
+
+    #[test]
+    fn trimmed_message_has_expired_only_if_it_cannot_be_archived() {
+        for (message_id, archived, expected) in [
+            (3, 5..9, (false, 2)),
+            (5, 5..9, (true, 4)),
+            (0, 5..9, (true, 4)),
+            (5, 9..9, (false, 4)),
+            (0, 9..9, (false, 4)),
+        ] {
+            let mut response =
+                ResolveResponse { message_id, expired: true, count: 4, ..ResolveResponse::default() };
+            check_archive(&mut response, &MessageId::range(archived.clone()));
+            assert_eq!((response.archived, response.count), expected, "{message_id} in {archived:?}");
         }
     }
 

@@ -8,14 +8,11 @@ mod log;
 use trunkline_ordering::store::TopicIndex;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{ReadRequest, ReadResponse};
+use trunkline_wire::internal::ReadRequest;
 
 pub(crate) use self::log::CompactedLog;
 use crate::error::StoreError;
-use crate::mailbox::input::{
-    CompactedPartition, ExpiryInput, PartitionView, ReadInput, ReadLookup, SizeInput,
-};
-use crate::read::cold;
+use crate::mailbox::input::{CompactedPartition, ExpiryInput, PartitionView, ReadInput, SizeInput};
 use crate::rpc_context::RpcContext;
 use crate::state::StoreState;
 
@@ -46,47 +43,6 @@ impl RpcContext {
         Ok(self.handle.request(|reply| ExpiryInput { topic, below, reply }).await?)
     }
 
-    /// Reads as the `Read` RPC does. Ignores the request's envelope.
-    pub(crate) async fn read_local(&self, request: ReadRequest) -> Result<ReadResponse, StoreError> {
-        self.check_read(&request)?;
-        let lookup = self.look_up(request).await?;
-        self.complete_read(&request, lookup).await
-    }
-
-    /// Completes the worker's lookup, reading the records from disk if necessary. Starts again if a compaction has moved
-    /// them since.
-    pub(crate) async fn complete_read(
-        &self,
-        request: &ReadRequest,
-        mut lookup: ReadLookup,
-    ) -> Result<ReadResponse, StoreError> {
-        loop {
-            let source = lookup.source();
-            let result = match lookup {
-                ReadLookup::Ready(response) => return Ok(response),
-                ReadLookup::Compacted { response, compaction } => {
-                    CompactedLog::new(self, TopicId(request.topic_id), compaction)
-                        .read(request, response)
-                        .await
-                }
-                ReadLookup::MaybeAborted(response) => Box::pin(self.read_committed(request, response)).await,
-                on_disk @ ReadLookup::Cold { .. } => {
-                    Ok(cold::complete_in_own_log(self, request, on_disk).await?)
-                }
-            };
-            if result
-                .as_ref()
-                .is_ok_and(|response| response.lost || response.aborted > 0 || !response.batches.is_empty())
-            {
-                return result;
-            }
-            lookup = self.look_up(*request).await?;
-            if lookup.source() == source {
-                return result;
-            }
-        }
-    }
-
     /// Rejects a read that is invalid, or whose ordering group has diverged.
     pub(crate) fn check_read(&self, request: &ReadRequest) -> Result<(), StoreError> {
         if request.from == 0 {
@@ -106,6 +62,7 @@ pub(super) fn view(store: &StoreState, id: TopicId) -> Option<PartitionView> {
         held_end: topic.held_from().map(|_| topic.watermark() + 1),
         aborted_below: topic.transactions.aborted_below,
         compaction: topic.compaction,
+        archive: topic.archive_snapshot(),
         options: topic.options().clone(),
     })
 }

@@ -9,6 +9,7 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse, StoreFindTopicRequest,
 use crate::error::StoreError;
 use crate::mailbox::input::{LogLocation, ReadLookup, TimesQuery, TopicTimes};
 use crate::metrics::Metrics;
+use crate::read::archived;
 use crate::state::StoreState;
 
 /// The maximum number of index runs, and of batches, with which a read from disk starts.
@@ -47,6 +48,9 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
             return ReadLookup::Compacted { response, compaction };
         }
     }
+    if first_id < end && (first_id < topic.earliest() || topic.is_archived(first_id)) {
+        return ReadLookup::Archived { response, objects: archived::messages::look_up(topic, first_id) };
+    }
     if !request.uncommitted && first_id < end.min(topic.transactions.aborted_below) {
         return ReadLookup::MaybeAborted(response);
     }
@@ -81,6 +85,22 @@ pub(crate) fn open_bounds(topic: &TopicIndex) -> (u64, u64) {
 /// Returns the lowest ID in a topic's own log, or `None` if the topic is unknown or deleted.
 pub(super) fn earliest(store: &StoreState, topic: TopicId) -> Option<MessageId> {
     store.catalog.topic(topic).filter(|topic| !topic.deleted).map(TopicIndex::earliest)
+}
+
+/// Handles [`ReadInput::MaybeArchived`](crate::mailbox::input::ReadInput::MaybeArchived).
+pub(super) fn maybe_archived(
+    store: &StoreState,
+    topic: TopicId,
+    is_copying: impl Fn(u16) -> bool,
+) -> std::ops::Range<MessageId> {
+    let ids =
+        store.catalog.topic(topic).and_then(|topic| Some(topic.archive()?.state())).unwrap_or_default().ids();
+    // A copy writes the rows of trimmed records before it updates their topics.
+    let is_outdated = is_copying(store.catalog.groups().group_of(topic.bucket()))
+        || !store.catalog.is_indexed(topic.bucket());
+    let may_archive = !store.layout.map.archive.is_empty() && !topic.is_hidden();
+    let first_unexpired = store.catalog.topic(topic).map_or(MessageId::FIRST, TopicIndex::first_unexpired);
+    if is_outdated && may_archive { first_unexpired..MessageId::MAX } else { ids }
 }
 
 /// Handles [`ReadInput::CountSequenced`](crate::mailbox::input::ReadInput::CountSequenced).
@@ -162,7 +182,9 @@ pub(super) fn times(
     }
     let Some(topic) = store.catalog.topic(query.topic) else { return Ok(None) };
     let (deleted, earliest, next) = (topic.deleted, topic.earliest(), topic.staged_next);
-    let (id, last_restored) = (query.id.max(earliest), last_restored(topic));
+    let archive = topic.archive_snapshot();
+    let first_with_time = archived::state_of(archive.as_ref()).first().unwrap_or(earliest);
+    let (id, last_restored) = (query.id.max(first_with_time), last_restored(topic));
     let commit_time_ms = topic.recent_commit_time(id).filter(|_| id > last_restored);
     let (compaction, held_below) = (topic.compaction, topic.transactions.held_below);
     let on_disk = (query.all_rows || id <= last_restored).then(|| store.batcher.when_durable());
@@ -170,6 +192,7 @@ pub(super) fn times(
         deleted,
         earliest,
         compaction,
+        archive,
         next,
         last_restored,
         held_below,

@@ -10,11 +10,14 @@ use tokio::time::Instant;
 use trunkline_api::status;
 use trunkline_cluster::stream::{Inbound, Outbound, StreamError, accept};
 use trunkline_rpc::{Receiver, Responder};
-use trunkline_wire::internal::{ReadResponse, ReadResult, ReadsRequest, ReadsResponse, read_result};
+use trunkline_wire::internal::{
+    ReadResponse, ReadResult, ReadsRequest, ReadsResponse, TaggedRead, read_result,
+};
 
 use crate::error::StoreError;
 use crate::mailbox::input::{PreparedRead, ReadInput, ReadLookup};
 use crate::mailbox::stream_queue::StreamRx;
+use crate::read::complete::Attempt;
 use crate::rpc_context::{RpcContext, Workers};
 
 /// Serves one pop server's stream.
@@ -35,7 +38,7 @@ pub(crate) async fn serve(
         biased;
         error = rpc.ctx.until_too_old(sender) => Err(error.into()),
         ended = receive_requests(rpc, stream, first, inbound) => ended,
-        ended = send_results(rpc, rx, outbound) => ended,
+        ended = send_results(rpc, stream, rx, outbound) => ended,
     }
 }
 
@@ -60,6 +63,7 @@ async fn receive_requests(
 
 async fn send_results(
     rpc: &RpcContext,
+    stream: u64,
     mut rx: StreamRx<Vec<PreparedRead>>,
     mut outbound: Outbound<ReadsResponse>,
 ) -> Result<(), StoreError> {
@@ -71,21 +75,22 @@ async fn send_results(
     loop {
         let (mut response, was_idle, mut is_heartbeat_due) =
             (ReadsResponse::default(), from_disk.is_empty(), false);
-        let mut is_from_disk = false;
+        let (mut is_from_disk, mut blocks) = (false, Vec::new());
         tokio::select! {
             biased;
             Some(result) = from_disk.next() => {
                 is_from_disk = true;
-                response.results.push(result);
+                response.results.extend(result);
             }
             ready = rx.next() => {
                 let Some(ready) = ready else { return Ok(()) };
                 for read in ready {
                     match read.lookup {
                         Ok(ReadLookup::Ready(found)) => {
+                            blocks.extend(read.blocks);
                             response.results.push(read_result(read.tag, read.counted_bytes, Ok(found)));
                         }
-                        Ok(_) => from_disk.push(read_from_disk(rpc, read)),
+                        Ok(_) => from_disk.push(read_from_disk(rpc, stream, read)),
                         Err(error) => response.results.push(read_result(read.tag, 0, Err(error))),
                     }
                 }
@@ -98,8 +103,8 @@ async fn send_results(
         }
         response.disk_stalled = waiting_since.elapsed() >= rpc.ctx.process.failure_timeout();
         response.disk_slow = rpc.ctx.load.disk().is_slow();
-        if is_from_disk {
-            // Encoding copies the small batches out of the disk's read buffers, which the reader's cache would keep alive.
+        if (is_from_disk && !response.results.is_empty()) || !blocks.is_empty() {
+            // Encoding copies the small batches out of the blocks and the disk's read buffers, which the reader's cache would keep alive.
             outbound.send(&response).await?;
         } else if is_heartbeat_due || !response.results.is_empty() {
             outbound.send_owned(response).await?;
@@ -107,14 +112,28 @@ async fn send_results(
     }
 }
 
-async fn read_from_disk(rpc: &RpcContext, read: PreparedRead) -> ReadResult {
-    let PreparedRead { tag, request, counted_bytes, lookup, disk_permit: _permit, span: _span } = read;
-    let found = match lookup {
-        Ok(lookup) => rpc.complete_read(&request, lookup).await,
-        Err(error) => Err(error),
+/// Returns `None` if the messages have been archived since their lookup. The worker then starts the read again, because a wait for an
+/// object store must not hold its permit and its share of the window.
+async fn read_from_disk(rpc: &RpcContext, stream: u64, read: PreparedRead) -> Option<ReadResult> {
+    let PreparedRead { tag, request, counted_bytes, mut lookup, disk_permit: _permit, span: _span, .. } =
+        read;
+    let found = loop {
+        match lookup {
+            Ok(ReadLookup::Archived { .. }) => break None,
+            Ok(on_disk) => match rpc.attempt_read(&request, on_disk, None).await {
+                Ok(Attempt::Finished(found)) => break Some(Ok(found.response)),
+                Ok(Attempt::Moved(moved)) => lookup = Ok(moved),
+                Err(error) => break Some(Err(error)),
+            },
+            Err(error) => break Some(Err(error)),
+        }
     };
     rpc.finished_reads.fetch_add(1, Ordering::Relaxed);
-    read_result(tag, counted_bytes, found)
+    if found.is_none() {
+        let read = Box::new(TaggedRead { tag, read: Some(request), ..TaggedRead::default() });
+        let _stopped = rpc.handle.send(ReadInput::Overtaken { stream, read, counted_bytes }).await;
+    }
+    found.map(|found| read_result(tag, counted_bytes, found))
 }
 
 fn read_result(tag: u64, counted_bytes: u64, found: Result<ReadResponse, StoreError>) -> ReadResult {

@@ -4,10 +4,14 @@
 //! differs from that of the topic's previous message, so lookups are exact.
 //!
 //! The rows of restored messages have the time of the restore. Their original commit times are in their records.
-//! Compacted messages have no rows. Their commit times are in the batches of the compacted log.
+//! Compacted messages have no rows. Their commit times are in the batches of the compacted log. Those of archived messages are in
+//! the blocks of their objects.
 
 use std::ops::Range;
 
+use futures::future::OptionFuture;
+use tokio::sync::SemaphorePermit;
+use trunkline_ordering::store::ArchiveIndex;
 use trunkline_ports::{Storage, StorageError};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, READ_AHEAD_MESSAGES_MAX};
@@ -17,8 +21,9 @@ use trunkline_wire::internal::{CommitTimeRow, Hold, StoreFindTimeRequest, StoreF
 use crate::disk::keys;
 use crate::disk::rows::{self, RowScanner};
 use crate::error::{StoreError, WorkerStopped};
-use crate::mailbox::WorkerHandle;
-use crate::mailbox::input::{ReadInput, TimesQuery};
+use crate::mailbox::input::{ReadInput, TimesQuery, TopicTimes};
+use crate::read::archived::times::TimeKind;
+use crate::read::archived::{Objects, state_of};
 use crate::read::compacted::CompactedLog;
 use crate::rpc_context::RpcContext;
 
@@ -31,16 +36,7 @@ pub(crate) async fn serve(
     request: &StoreFindTimeRequest,
 ) -> Result<StoreFindTimeResponse, StoreError> {
     let (topic, id) = (TopicId(request.topic_id), MessageId(request.id));
-    let (mut response, compaction) = {
-        let _permit = rpc.acquire_disk_permit().await?;
-        find_with_compaction(&*rpc.storage, &rpc.handle, request).await?
-    };
-    // A compaction purges rows whose messages remain, so a search that it has overlapped could skip those.
-    let has_searched = response.next_id > 0 && (request.at_ms > 0 || request.rows_until > 0);
-    let below = |compaction: Option<Compaction>| compaction.map(|compaction| compaction.below);
-    if has_searched && below(rpc.compaction(topic).await?) != below(compaction) {
-        return Err(StoreError::NotIndexed(id));
-    }
+    let (mut response, compaction) = find_with_compaction(rpc, request, true).await?;
     let Some(compaction) = compaction else { return Ok(response) };
     let log = CompactedLog::new(rpc, topic, compaction);
     if request.at_ms > 0 && response.first_id <= compaction.below.0 {
@@ -60,71 +56,182 @@ pub(crate) async fn serve(
     Ok(response)
 }
 
-/// Like [`serve`], but ignores the compacted part of the topic, and takes no disk permit.
+/// Like [`serve`], but ignores the compacted part of the topic, takes no disk permit, and waits for an object store.
 pub(crate) async fn find(
-    storage: &dyn Storage,
-    handle: &WorkerHandle,
+    rpc: &RpcContext,
     request: &StoreFindTimeRequest,
 ) -> Result<StoreFindTimeResponse, StoreError> {
-    Ok(find_with_compaction(storage, handle, request).await?.0)
+    Ok(find_with_compaction(rpc, request, false).await?.0)
 }
 
-/// Like [`find`], but also returns the compaction that has the other part of the topic.
+/// Also returns the compaction that has the other part of the topic. `is_call` selects the behavior of [`serve`].
 async fn find_with_compaction(
-    storage: &dyn Storage,
-    handle: &WorkerHandle,
+    rpc: &RpcContext,
     request: &StoreFindTimeRequest,
+    is_call: bool,
 ) -> Result<(StoreFindTimeResponse, Option<Compaction>), StoreError> {
-    let (topic, id, at_ms) = (TopicId(request.topic_id), MessageId(request.id), request.at_ms);
-    let rows_until = (request.rows_until > 0).then_some(MessageId(request.rows_until));
-    let query = TimesQuery { topic, id, all_rows: at_ms > 0 || rows_until.is_some() };
-    let state = handle.request(|reply| ReadInput::Times { query, reply }).await??;
-    let compaction = state.as_ref().and_then(|state| state.compaction);
-    let rows_from = compaction.map_or(id, |compaction| id.max(compaction.below));
-    if rows_until.is_some_and(|last| last < id || last.saturating_since(rows_from) >= ROWS_IDS_MAX) {
-        return Err(StoreError::Invalid("rows_until", "must be at least id, and within one read of it"));
-    }
-    let mut response = StoreFindTimeResponse::default();
-    let Some(state) = state else {
-        response.unknown_topic = true;
-        return Ok((response, None));
-    };
-    response.topic_deleted = state.deleted;
-    if state.deleted {
-        return Ok((response, None));
-    }
-    if let Some(on_disk) = state.on_disk {
-        on_disk.await.map_err(|_| WorkerStopped)?;
-    }
-    let times = CommitTimes::new(storage, topic, state.last_restored);
-    (response.next_id, response.held_below) = (state.next.0, state.held_below.0);
-    response.first_id = match at_ms {
-        0 => state.next.0,
-        _ => times.first_at(at_ms, state.earliest..state.next).await?.0,
-    };
-    if id >= MessageId::FIRST && id < state.next {
-        response.commit_time_ms = match state.commit_time_ms {
-            Some(ms) => ms,
-            // For a trimmed ID, return the time of the oldest retained message.
-            None => times.time_of(id.max(state.earliest)).await?,
-        };
-    }
-    if let Some(last) = rows_until {
-        if last >= state.next {
-            return Err(StoreError::NotIndexed(last));
+    let (topic, id) = (TopicId(request.topic_id), MessageId(request.id));
+    let query = TimesQuery { topic, id, all_rows: request.at_ms > 0 || request.rows_until > 0 };
+    let objects = Objects::new(rpc, topic, is_call.then(|| rpc.archive_deadline()));
+    loop {
+        let state = rpc.handle.request(|reply| ReadInput::Times { query, reply }).await??;
+        let compaction = state.as_ref().and_then(|state| state.compaction);
+        let rows_from = compaction.map_or(id, |compaction| id.max(compaction.below));
+        let last = MessageId(request.rows_until);
+        if request.rows_until > 0 && (last < id || last.saturating_since(rows_from) >= ROWS_IDS_MAX) {
+            return Err(StoreError::Invalid("rows_until", "must be at least id, and within one read of it"));
         }
-        if rows_from <= last {
-            response.rows = times.rows(rows_from..last + 1).await?;
-            for hold in rows::holds(storage, topic, rows_from..state.held_below.min(last + 1)).await? {
-                response.holds.push(Hold {
-                    first_id: hold.ids.start.0,
-                    end_id: hold.ids.end.0,
-                    ended_ms: hold.ended_ms,
-                });
+        let mut state = match state {
+            None => return Ok((StoreFindTimeResponse { unknown_topic: true, ..Default::default() }, None)),
+            Some(state) if state.deleted => {
+                return Ok((StoreFindTimeResponse { topic_deleted: true, ..Default::default() }, None));
             }
+            Some(state) => state,
+        };
+        if let Some(on_disk) = state.on_disk.take() {
+            on_disk.await.map_err(|_| WorkerStopped)?;
         }
+        let archive = state_of(state.archive.as_ref());
+        let times = PartitionTimes {
+            local: CommitTimes::new(&*rpc.storage, topic, state.last_restored),
+            permits: is_call.then_some(rpc),
+            objects,
+            archive: state.archive.as_deref().filter(|_| archive.first().is_some()),
+            state: &state,
+        };
+        let found = times.find(request, rows_from).await;
+        let now = rpc.partition(topic).await?;
+        // An upload purges rows whose messages remain, and a replacement or a trim deletes an object.
+        let archive_now = now.as_ref().map_or(archive, |view| state_of(view.archive.as_ref()));
+        if archive_now.below != archive.below || (found.is_err() && archive_now != archive) {
+            continue;
+        }
+        // A compaction purges such rows too, so a search that it has overlapped could skip messages.
+        let below = |compaction: Option<Compaction>| compaction.map(|compaction| compaction.below);
+        if is_call && query.all_rows && below(now.and_then(|view| view.compaction)) != below(compaction) {
+            return Err(StoreError::NotIndexed(id));
+        }
+        return Ok((found?, compaction));
     }
-    Ok((response, compaction))
+}
+
+/// Reads the commit times of a partition's archive and of its own log.
+struct PartitionTimes<'a> {
+    local: CommitTimes<'a>,
+    /// Set if reads from disk need a permit.
+    permits: Option<&'a RpcContext>,
+    objects: Objects<'a>,
+    /// `None` if no message is archived.
+    archive: Option<&'a ArchiveIndex>,
+    state: &'a TopicTimes,
+}
+
+impl PartitionTimes<'_> {
+    /// `rows_from` is the first requested ID that is not compacted.
+    async fn find(
+        &self,
+        request: &StoreFindTimeRequest,
+        rows_from: MessageId,
+    ) -> Result<StoreFindTimeResponse, StoreError> {
+        let (state, id, last) = (self.state, MessageId(request.id), MessageId(request.rows_until));
+        let mut response = StoreFindTimeResponse {
+            next_id: state.next.0,
+            held_below: state.held_below.0,
+            ..Default::default()
+        };
+        response.first_id =
+            if request.at_ms == 0 { state.next } else { self.first_at(request.at_ms).await? }.0;
+        if id >= MessageId::FIRST && id < state.next {
+            response.commit_time_ms = match state.commit_time_ms {
+                Some(ms) => ms,
+                // For a trimmed ID, return the time of the oldest retained message.
+                None => self.time_of(id.max(self.earliest())).await?,
+            };
+        }
+        if request.rows_until > 0 {
+            if last >= state.next {
+                return Err(StoreError::NotIndexed(last));
+            }
+            self.add_rows(rows_from..last + 1, &mut response).await?;
+        }
+        Ok(response)
+    }
+
+    fn earliest(&self) -> MessageId {
+        self.archive.map_or(self.state.earliest, |archive| archive.state().earliest)
+    }
+
+    async fn permit(&self) -> Result<Option<SemaphorePermit<'_>>, StoreError> {
+        OptionFuture::from(self.permits.map(RpcContext::acquire_disk_permit)).await.transpose()
+    }
+
+    /// See [`CommitTimes::lookup`].
+    async fn lookup(&self, id: MessageId) -> Result<Option<(MessageId, u64)>, StoreError> {
+        if let Some(archive) = self.archive.filter(|archive| id < archive.state().below) {
+            return Ok(Some((id, Box::pin(self.objects.commit_time(archive, id)).await?)));
+        }
+        let _permit = self.permit().await?;
+        // The first row of the own log can start among the archived IDs.
+        Ok(self.local.lookup(id).await?.map(|(first, ms)| (first.max(self.state.earliest).min(id), ms)))
+    }
+
+    async fn time_of(&self, id: MessageId) -> Result<u64, StoreError> {
+        Ok(self.lookup(id).await?.map_or(0, |(_, ms)| ms))
+    }
+
+    /// See [`first_at`].
+    async fn first_at(&self, at_ms: u64) -> Result<MessageId, StoreError> {
+        let TopicTimes { earliest, next, .. } = *self.state;
+        if let Some(archive) = self.archive
+            && let Some(first) =
+                Box::pin(self.objects.first_at(archive, archive.state().ids(), TimeKind::Commit, at_ms))
+                    .await?
+        {
+            let last_ms = match archive.object_of(next - 1) {
+                Some(last) => last.commit_time_max_ms,
+                None => self.time_of(next - 1).await?,
+            };
+            if self.time_of(first).await? <= last_ms {
+                return Ok(first);
+            }
+            // A clock was ahead. Only then is a binary search worth its requests.
+            return Box::pin(first_at(at_ms, first..next, |id| self.lookup(id))).await;
+        }
+        let _permit = self.permit().await?;
+        Ok(self
+            .local
+            .first_at(at_ms, self.archive.map_or(earliest, |archive| archive.state().below)..next)
+            .await?)
+    }
+
+    /// Adds the rows and the holds of `ids`.
+    async fn add_rows(
+        &self,
+        mut ids: Range<MessageId>,
+        response: &mut StoreFindTimeResponse,
+    ) -> Result<(), StoreError> {
+        let mut local_from = MessageId(0);
+        if let Some(archive) = self.archive.filter(|archive| ids.start < archive.state().below) {
+            Box::pin(self.objects.add_time_rows(archive, ids.clone(), response)).await?;
+            local_from = archive.state().below;
+            ids.start = local_from;
+        }
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let _permit = self.permit().await?;
+        for row in self.local.rows(ids.clone()).await? {
+            response.rows.push(CommitTimeRow { first_id: row.first_id.max(local_from.0), ..row });
+        }
+        for hold in
+            rows::holds(self.local.storage, self.local.topic, ids.start..self.state.held_below.min(ids.end))
+                .await?
+        {
+            let first_id = hold.ids.start.max(local_from).0;
+            response.holds.push(Hold { first_id, end_id: hold.ids.end.0, ended_ms: hold.ended_ms });
+        }
+        Ok(())
+    }
 }
 
 /// Reads the commit times of one topic from disk.
@@ -184,44 +291,58 @@ impl<'a> CommitTimes<'a> {
         Ok(found)
     }
 
-    /// Returns the first of `ids` with a commit time of `at_ms` or later, or the end of `ids`.
-    ///
-    /// Commit time ascends, except after clocks that were ahead have been corrected. Rows that are dated too late
-    /// can only make the result lower, so no message is skipped. The search ignores them if a later row proves
-    /// them too old.
-    async fn first_at(&self, at_ms: u64, ids: Range<MessageId>) -> Result<MessageId, StorageError> {
-        let last_ms = self.time_of(ids.end.saturating_sub(1)).await?;
-        let mut from = ids.start;
-        loop {
-            let first = self.bisect(from..ids.end, |ms| ms >= at_ms).await?;
-            if first >= ids.end || self.time_of(first).await? <= last_ms {
-                return Ok(first);
-            }
-            from = self.bisect(first..ids.end, |ms| ms <= last_ms).await?;
-            if from <= first || self.time_of(from).await? >= at_ms {
-                return Ok(first);
-            }
-        }
-    }
-
-    /// Binary search for an ID whose commit time `matches` while that of the ID before does not. The end of `ids`
-    /// matches.
-    async fn bisect(
+    /// See [`first_at`].
+    pub(crate) async fn first_at(
         &self,
+        at_ms: u64,
         ids: Range<MessageId>,
-        matches: impl Fn(u64) -> bool,
     ) -> Result<MessageId, StorageError> {
-        let (mut low, mut high) = (ids.start, ids.end.max(ids.start));
-        while low < high {
-            let middle = low + (high - low) / 2;
-            match self.lookup(middle).await? {
-                Some((first, ms)) if matches(ms) => high = first.max(low),
-                // An ID without a row is older than every ID that has one.
-                Some(_) | None => low = middle + 1,
-            }
-        }
-        Ok(low)
+        first_at(at_ms, ids, |id| self.lookup(id)).await
     }
+}
+
+/// Returns the first of `ids` with a commit time of `at_ms` or later, or the end of `ids`. `lookup` acts as [`CommitTimes::lookup`].
+///
+/// Commit time ascends, except after clocks that were ahead have been corrected. Rows that are dated too late
+/// can only make the result lower, so no message is skipped. The search ignores them if a later row proves
+/// them too old.
+async fn first_at<E, F: Future<Output = Result<Option<(MessageId, u64)>, E>>>(
+    at_ms: u64,
+    ids: Range<MessageId>,
+    lookup: impl Fn(MessageId) -> F,
+) -> Result<MessageId, E> {
+    let time = |found: Option<(MessageId, u64)>| found.map_or(0, |(_, ms)| ms);
+    let last_ms = time(lookup(ids.end.saturating_sub(1)).await?);
+    let mut from = ids.start;
+    loop {
+        let first = bisect(from..ids.end, &lookup, |ms| ms >= at_ms).await?;
+        if first >= ids.end || time(lookup(first).await?) <= last_ms {
+            return Ok(first);
+        }
+        from = bisect(first..ids.end, &lookup, |ms| ms <= last_ms).await?;
+        if from <= first || time(lookup(from).await?) >= at_ms {
+            return Ok(first);
+        }
+    }
+}
+
+/// Binary search for an ID whose commit time `matches` while that of the ID before does not. The end of `ids`
+/// matches.
+async fn bisect<E, F: Future<Output = Result<Option<(MessageId, u64)>, E>>>(
+    ids: Range<MessageId>,
+    lookup: &impl Fn(MessageId) -> F,
+    matches: impl Fn(u64) -> bool,
+) -> Result<MessageId, E> {
+    let (mut low, mut high) = (ids.start, ids.end.max(ids.start));
+    while low < high {
+        let middle = low + (high - low) / 2;
+        match lookup(middle).await? {
+            Some((first, ms)) if matches(ms) => high = first.max(low),
+            // An ID without a row is older than every ID that has one.
+            Some(_) | None => low = middle + 1,
+        }
+    }
+    Ok(low)
 }
 
 #[cfg(test)]

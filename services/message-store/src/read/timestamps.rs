@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use rustc_hash::FxHashMap;
 use trunkline_api::batch::header_timestamp_ms;
+use trunkline_ordering::store::ArchiveIndex;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::READ_RESPONSE_BYTES_MAX;
 use trunkline_types::{MessageId, TopicId};
@@ -17,7 +18,9 @@ use crate::disk::keys;
 use crate::disk::rows::{self, RowScanner};
 use crate::disk::timestamps::TimestampBlock;
 use crate::error::StoreError;
-use crate::mailbox::input::ReadInput;
+use crate::mailbox::input::{PartitionView, ReadInput};
+use crate::read::archived::times::TimeKind;
+use crate::read::archived::{Objects, state_of};
 use crate::read::cold;
 use crate::read::compacted::CompactedLog;
 use crate::rpc_context::RpcContext;
@@ -61,11 +64,33 @@ pub(crate) async fn find(
     request: &FindTimestampRequest,
 ) -> Result<FindTimestampResponse, StoreError> {
     let topic = TopicId(request.topic_id);
-    let view = rpc.partition(topic).await?;
+    let objects = Objects::new(rpc, topic, Some(rpc.archive_deadline()));
+    loop {
+        let view = rpc.partition(topic).await?;
+        let found = find_in(rpc, objects, view.as_ref(), request).await;
+        // An upload, a replacement or a trim can have removed the messages that the search was reading.
+        let before = state_of(view.as_ref().and_then(|view| view.archive.as_ref()));
+        if found.is_ok() || state_of(rpc.archive_index(topic).await?.as_ref()) == before {
+            return found;
+        }
+    }
+}
+
+async fn find_in(
+    rpc: &RpcContext,
+    objects: Objects<'_>,
+    view: Option<&PartitionView>,
+    request: &FindTimestampRequest,
+) -> Result<FindTimestampResponse, StoreError> {
+    let topic = TopicId(request.topic_id);
     let (earliest, compaction) =
         view.map_or((MessageId::FIRST, None), |view| (view.earliest, view.compaction));
     let (mut from, to) = (MessageId(request.from).max(earliest), MessageId(request.to));
     let log = compaction.map(|compaction| CompactedLog::new(rpc, topic, compaction));
+    let archive =
+        view.and_then(|view| view.archive.as_deref()).filter(|archive| archive.state().ids().contains(&from));
+    let archived = archive.map(|archive| (objects, archive, from..to));
+    from = archive.map_or(from, |archive| archive.state().below);
     let mut parts = Vec::new();
     if let Some((log, compaction)) = log.as_ref().zip(compaction)
         && from < compaction.below.min(to)
@@ -74,7 +99,7 @@ pub(crate) async fn find(
         from = compaction.below;
     }
     parts.push((topic, from..to));
-    let mut search = Search { rpc, topic, at_least_ms: request.at_least_ms, highest_ms: None };
+    let mut search = Search { rpc, topic, archived, at_least_ms: request.at_least_ms, highest_ms: None };
     let mut found = search.run_parts(&parts).await?;
     if search.at_least_ms.is_none() && search.highest_ms.is_some() {
         search.at_least_ms = search.highest_ms;
@@ -106,6 +131,8 @@ enum NewRows {
 struct Search<'a> {
     rpc: &'a RpcContext,
     topic: TopicId,
+    /// The archive and the IDs, if the pass starts with archived ones.
+    archived: Option<(Objects<'a>, &'a ArchiveIndex, Range<MessageId>)>,
     /// The timestamp at which the pass ends. Without one, it only finds `highest_ms`.
     at_least_ms: Option<u64>,
     highest_ms: Option<u64>,
@@ -116,11 +143,21 @@ impl Search<'_> {
         self.at_least_ms.is_some() && highest_ms >= self.at_least_ms
     }
 
-    /// Runs over the IDs of several logs in turn. If a batch matches, `self.topic` is its log afterward.
+    /// Runs over the archived IDs, and then over those of several logs in turn. If a batch matches, `self.topic` is its log afterward.
     async fn run_parts(
         &mut self,
         parts: &[(TopicId, Range<MessageId>)],
     ) -> Result<Option<MessageId>, StoreError> {
+        if let Some((objects, archive, ids)) = self.archived.clone() {
+            match self.at_least_ms {
+                None => self.highest_ms = objects.highest_timestamp(archive, ids).await?,
+                Some(at_ms) => {
+                    if let Some(id) = objects.first_at(archive, ids, TimeKind::Timestamp, at_ms).await? {
+                        return Ok(Some(id));
+                    }
+                }
+            }
+        }
         for (topic, ids) in parts {
             self.topic = *topic;
             if let Some(id) = self.run(ids.clone()).await? {

@@ -13,6 +13,7 @@ use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{EndsQuery, ReadRequest};
 
 use crate::error::StoreError;
+use crate::mailbox::input::FoundMessages;
 
 /// The topic, the awaited message ID, the stream and the tag of a read.
 type Key = (TopicId, MessageId, u64, u64);
@@ -147,6 +148,10 @@ pub(super) struct PendingRead {
     pub(super) request: ReadRequest,
     /// Set if the read returns the ends of partitions, and no messages.
     pub(super) ends: Option<Box<EndsQuery>>,
+    /// See `TaggedRead.no_archive_wait`.
+    pub(super) no_archive_wait: bool,
+    /// The archived messages, once they have been fetched.
+    pub(super) fetched: Option<Box<FoundMessages>>,
     /// The error to return instead of a result.
     pub(super) rejection: Option<Box<StoreError>>,
     /// The read's tracing span, if its call is traced.

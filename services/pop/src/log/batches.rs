@@ -17,6 +17,7 @@ use trunkline_rpc::{CallContext, Reservation, ResponseMeter};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_MAX, PEER_NUMBER_MAX, READ_AHEAD_MESSAGES_MAX};
 use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_wire::convert::{archive_loading, is_archive_loading};
 use trunkline_wire::internal::{PartitionEnds, PartitionRange};
 
 use super::targets::{self, Ranges, Target};
@@ -105,7 +106,7 @@ impl BatchReader<'_> {
             self.read_existing(&mut response).await;
         }
         self.confirm_starts(&mut response).await;
-        if !response.is_complete() && Instant::now() < until {
+        if response.awaits_archive() || (!response.is_complete() && Instant::now() < until) {
             self.wait_unless_cut_off(&mut response, &mut watch, wait, until).await?;
         } else if response.is_idle()
             && response.first_topic().is_some_and(|name| self.topics.client().is_cut_off(&name))
@@ -162,8 +163,10 @@ impl BatchReader<'_> {
         let started = Instant::now();
         while response.is_empty() || started.elapsed() < FILL_TIME_MAX {
             let mut reads = Vec::new();
+            // A wait for an object store must not delay the other partitions.
+            let no_archive_wait = response.cursors.len() > 1;
             for wanted in response.next_reads(CONCURRENCY_MAX) {
-                reads.push(self.read_store(wanted, Duration::ZERO));
+                reads.push(self.read_store(Wanted { no_archive_wait, ..wanted }, Duration::ZERO));
             }
             if reads.is_empty() {
                 return;
@@ -209,7 +212,8 @@ impl BatchReader<'_> {
 
     /// Waits for messages in all partitions, until the response is complete. Returning cancels the remaining reads.
     ///
-    /// With many partitions, one is read only if `watch` reports a message in it, or does not know its end.
+    /// With many partitions, one is read only if `watch` reports a message in it, or does not know its end. An empty response
+    /// also waits beyond `until` while a store is loading archived messages, because those exist.
     async fn wait(&self, response: &mut Response, watch: &mut EndWatch, until: Instant) {
         let uses_watch = response.partitions().count() > POLLED_PARTITIONS_MAX;
         let (mut reads, mut bytes) = (FuturesUnordered::new(), size_of_val(response.cursors.as_slice()));
@@ -222,7 +226,9 @@ impl BatchReader<'_> {
         }
         let _reservation = self.context.meter.as_ref().and_then(|meter| meter.reserve(bytes));
         let (mut timeout, mut is_watch_due) = (pin!(sleep_until(until)), uses_watch);
-        while !response.is_complete() && Instant::now() < until {
+        let mut archive_timeout = pin!(sleep_until(respond_by(self.deadline)));
+        while response.awaits_archive() || (!response.is_complete() && Instant::now() < until) {
+            let awaits_archive = response.awaits_archive();
             if std::mem::take(&mut is_watch_due) {
                 watch.wait(response.partitions());
             }
@@ -243,7 +249,8 @@ impl BatchReader<'_> {
                         reads.push(self.read_store(wanted, if exists { Duration::ZERO } else { DEADLINE_MAX }));
                     }
                 }
-                () = &mut timeout => return,
+                () = &mut timeout, if !awaits_archive => return,
+                () = &mut archive_timeout, if awaits_archive => return response.fail_loading(),
             }
         }
         // Messages that were ordered together arrive together.
@@ -253,12 +260,13 @@ impl BatchReader<'_> {
     }
 
     async fn read_store(&self, wanted: Wanted, wait: Duration) -> Outcome {
-        let Wanted { partition, from, messages_max, bytes_max, .. } = wanted;
+        let Wanted { partition, from, messages_max, bytes_max, no_archive_wait, .. } = wanted;
         let first = ReadRange::one(partition, self.context.caller.principal_tag(), from, wait, self.deadline);
         let read = self.stores.read_unopened(ReadRange {
             messages_max,
             bytes_max,
             isolation: self.isolation,
+            no_archive_wait,
             ..first
         });
         let result = timeout_at(self.deadline, read).await.map_err(|_| self.stores.timeout_error());
@@ -286,6 +294,8 @@ struct Wanted {
     messages_max: u64,
     /// Without compression.
     bytes_max: u64,
+    /// See [`ReadRange::no_archive_wait`].
+    no_archive_wait: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -294,6 +304,8 @@ enum Progress {
     Unread,
     /// A further read would have to wait.
     AtEnd,
+    /// A store is loading the next messages from an object store.
+    Loading,
     /// A limit or an error prevents further batches.
     Closed,
 }
@@ -340,6 +352,8 @@ struct Response {
     missing_bytes: u64,
     batch_count: usize,
     gap_count: usize,
+    /// The number of partitions in [`Progress::Loading`].
+    loading_count: usize,
     /// Whether a partition is closed.
     has_closed: bool,
     is_bounds_only: bool,
@@ -385,6 +399,7 @@ impl Response {
             missing_bytes,
             batch_count: 0,
             gap_count: 0,
+            loading_count: 0,
             has_closed,
             is_bounds_only: request.bounds_only,
             meter,
@@ -399,6 +414,11 @@ impl Response {
     /// Returns whether there is no reason to wait.
     fn is_complete(&self) -> bool {
         self.missing_bytes == 0 || self.has_closed || self.is_full()
+    }
+
+    /// Returns whether the response would have no result for any partition, although one has archived messages.
+    fn awaits_archive(&self) -> bool {
+        self.loading_count > 0 && self.is_idle() && self.gap_count == 0
     }
 
     /// Returns whether every partition has been read to its end without a batch or an error.
@@ -428,6 +448,7 @@ impl Response {
             from: cursor.next,
             messages_max: self.room.messages.clamp(1, READ_AHEAD_MESSAGES_MAX),
             bytes_max: bytes_max.min(self.room.uncompressed_bytes).max(1),
+            no_archive_wait: false,
         })
     }
 
@@ -447,7 +468,7 @@ impl Response {
     fn start_read(&mut self, index: usize, uses_watch: bool) -> Option<Wanted> {
         let cursor = &self.cursors[index];
         let is_idle = uses_watch && cursor.is_watched && cursor.visible < cursor.next.0;
-        if is_idle || cursor.is_reading || self.is_complete() {
+        if is_idle || cursor.is_reading || (self.is_complete() && !self.awaits_archive()) {
             return None;
         }
         self.cursors[index].is_reading = true;
@@ -507,8 +528,18 @@ impl Response {
 
     /// Adds the result of the partition's [`Wanted`] read.
     fn add(&mut self, index: usize, read: Result<ReadBatch, PopError>) {
-        self.cursors[index].is_reading = false;
+        let cursor = &mut self.cursors[index];
+        cursor.is_reading = false;
+        if cursor.progress == Progress::Loading {
+            cursor.progress = Progress::Unread;
+            self.loading_count -= 1;
+        }
         let read = match read {
+            Err(PopError::Rpc(error)) if is_archive_loading(&error) => {
+                cursor.progress = Progress::Loading;
+                self.loading_count += 1;
+                return;
+            }
             Ok(read) if self.is_bounds_only => return self.take_bounds(index, read.ends()),
             Ok(read) => read,
             Err(error) => return self.fail(index, error.into()),
@@ -605,6 +636,18 @@ impl Response {
         self.cursors[index].progress = Progress::Closed;
         self.has_closed = true;
         false
+    }
+
+    /// Fails the partitions whose archived messages have not arrived by the call's deadline.
+    fn fail_loading(&mut self) {
+        for index in 0..self.cursors.len() {
+            if self.cursors[index].progress == Progress::Loading {
+                self.fail(
+                    index,
+                    archive_loading("the object store has not returned the archived messages yet; retry"),
+                );
+            }
+        }
     }
 
     fn fail_if_expired(&mut self, index: usize) {

@@ -19,6 +19,7 @@ use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_MAX, THROTTLE_NOTICE_INTERVAL};
 use trunkline_types::{ConsumerName, MessageId, Partition, PartitionedId, TopicId, TopicName, checksum};
 use trunkline_wire::convert::chunked_payload::length;
+use trunkline_wire::convert::is_archive_unreadable;
 use trunkline_wire::internal::{ChunkedPayload, MessageAddress};
 
 use crate::calls::egress::{Egress, EgressStream, Grant};
@@ -173,6 +174,7 @@ impl FetchHandler {
         Err(match (failed, corrupt, absent) {
             (None, Some(_), _) => PopError::Corrupt(id),
             (None, None, Some(_)) => PopError::NoMessage(id),
+            (Some(status), ..) if is_archive_unreadable(&status) => status.into(),
             _ => PopError::StoresUnreadable,
         })
     }

@@ -292,6 +292,7 @@ impl EndWatch {
         let (stores, store, is_delayed) =
             (self.stores.clone(), group.store.clone(), long_poll && group.has_failed);
         let params = ReadParams {
+            no_archive_wait: false,
             topic: TopicId(group.params.partitions[0]),
             principal: self.principal,
             from: ID_PAST_END,

@@ -167,7 +167,8 @@ impl StoreClient {
         };
         let mut outcome = self.decode(range, Form::Opened, &response, store);
         if matches!(&outcome, ReadOutcome::Batch(batch) if batch.has_unresolved_times) {
-            let resolved = Box::pin(self.resolve_times(topic, response.response())).await?;
+            let resolved =
+                Box::pin(self.resolve_times(topic, response.response(), self.failure_deadline())).await?;
             outcome = self.decode(range, Form::Opened, &resolved, store);
         }
         match outcome {

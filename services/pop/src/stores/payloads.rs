@@ -1,6 +1,6 @@
 //! Reads the large payload of a message from a store in chunks, and copies it to another store.
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use trunkline_api::Status;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_delivery::token::PrincipalTag;
@@ -14,6 +14,7 @@ use trunkline_wire::internal::{
     ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
 };
 
+use super::{PREFETCH_TIMEOUT, repeat_while_loading};
 use crate::error::PopError;
 use crate::limits::FETCH_CHUNKS_AHEAD;
 
@@ -28,6 +29,17 @@ impl PayloadReader {
     /// Opens a stream that starts at `first_chunk`, and waits for the payload's description. The store sends
     /// only the chunks that are [requested](Self::request_chunks).
     pub(crate) async fn open(
+        ctx: &NodeContext,
+        peer: &Peer,
+        location: MessageAddress,
+        first_chunk: u32,
+        uncommitted: bool,
+    ) -> Result<Self, Status> {
+        let open = || Self::open_once(ctx, peer, location, first_chunk, uncommitted);
+        repeat_while_loading(Instant::now() + PREFETCH_TIMEOUT, open).await
+    }
+
+    async fn open_once(
         ctx: &NodeContext,
         peer: &Peer,
         location: MessageAddress,

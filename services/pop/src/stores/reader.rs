@@ -55,7 +55,7 @@ enum State {
     Backlog,
     /// A read is in flight, for which the queue has reserved this many bytes.
     Reading(u64),
-    /// A small read is in flight, because it is unknown whether there are messages.
+    /// A small read is in flight, because it is unknown whether there are messages, or because the store is loading archived ones.
     Probing,
     /// It had no further message, and a long poll is in flight.
     Polling(AbortHandle),
@@ -476,6 +476,8 @@ impl PartitionReader {
         }
         match result {
             Err(ReadError::Deleted) => return Err(ReadError::Deleted),
+            // A wait for an object store must not hold room that the other partitions need.
+            Err(error) if error.is_loading() => self.enter(index, State::Probing),
             Err(error) => {
                 debug!(topic = %self.ids.get(index), %error, "read failed, retrying");
                 self.enter(index, State::Failing(Box::new(error)));
@@ -530,7 +532,8 @@ impl PartitionReader {
             }
             return;
         }
-        let (poll, handle) = abortable(self.read(index, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max));
+        let (poll, handle) =
+            abortable(self.read(index, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max, false));
         self.reads.push(poll.map(Result::ok).boxed());
         self.enter(index, State::Polling(handle));
     }
@@ -539,12 +542,16 @@ impl PartitionReader {
     fn enter(&mut self, index: usize, state: State) {
         match state {
             State::Backlog => self.backlog.push_back(index),
-            State::Reading(_) => self.start_read(index, Duration::ZERO, self.bytes_max),
-            State::Probing => self.start_read(index, Duration::ZERO, SMALL_READ_BYTES),
+            State::Reading(_) => {
+                let read =
+                    self.read(index, Duration::ZERO, Duration::ZERO, self.bytes_max, self.cursors.len() > 1);
+                self.reads.push(read.map(Some).boxed());
+            }
+            State::Probing => self.start_small_read(index, Duration::ZERO),
             State::Failing(_) => {
                 let delay =
                     self.backoffs.entry(index).or_insert(RETRY).next(&self.stores.peers.ctx().process);
-                self.start_read(index, delay, SMALL_READ_BYTES);
+                self.start_small_read(index, delay);
             }
             State::Idle | State::Polling(_) | State::Queued => {}
         }
@@ -553,9 +560,9 @@ impl PartitionReader {
         }
     }
 
-    /// Starts a read that does not wait for a message.
-    fn start_read(&self, index: usize, delay: Duration, bytes_max: u64) {
-        self.reads.push(self.read(index, delay, Duration::ZERO, bytes_max).map(Some).boxed());
+    /// Starts a read that waits neither for a message nor for room in the queue.
+    fn start_small_read(&self, index: usize, delay: Duration) {
+        self.reads.push(self.read(index, delay, Duration::ZERO, SMALL_READ_BYTES, false).map(Some).boxed());
     }
 
     /// Reads from the partition's cursor after `delay`, and waits up to `wait` for a first message.
@@ -565,6 +572,7 @@ impl PartitionReader {
         delay: Duration,
         wait: Duration,
         bytes_max: u64,
+        no_archive_wait: bool,
     ) -> impl Future<Output = (usize, Result<ReadBatch, ReadError>)> + Send + use<> {
         let (topic, from) = (self.ids.get(index), self.cursors.next[index]);
         let filters = self.filters.get(topic.partition()).clone();
@@ -581,6 +589,7 @@ impl PartitionReader {
                 bytes_max,
                 filter: filters.as_deref(),
                 includes_redriven,
+                no_archive_wait,
                 ..ReadRange::one(topic, principal, from, wait, Instant::now() + wait + PREFETCH_TIMEOUT)
             };
             (index, stores.read(range).await)

@@ -12,7 +12,7 @@ use trunkline_types::{MessageId, Partition, TopicId};
 use trunkline_wire::internal::store_service::FIND_TIMESTAMP;
 use trunkline_wire::internal::{ChunkedPayload, FindTimestampRequest, SelectedBatch, StoredBatch};
 
-use super::{Form, PAUSE, ReadBatch, ReadError, ReadRange, StoreClient};
+use super::{Form, PAUSE, ReadBatch, ReadError, ReadRange, StoreClient, repeat_while_loading};
 use crate::error::PopError;
 
 /// Messages in a batch that is verified, but not decompressed.
@@ -213,11 +213,9 @@ impl StoreClient {
         let (envelope, from, to) = (Some(self.peers.ctx().envelope()), ids.start.0, ids.end.0);
         let request = FindTimestampRequest { envelope, topic_id: topic.0, from, to, at_least_ms };
         loop {
-            match self
-                .peers
-                .call(&self.peers.stores(topic.bucket()), FIND_TIMESTAMP, &request, deadline)
-                .await
-            {
+            let stores = self.peers.stores(topic.bucket());
+            let call = || self.peers.call(&stores, FIND_TIMESTAMP, &request, deadline);
+            match repeat_while_loading(deadline, call).await {
                 Ok(found) => return Ok(Some(MessageId(found.id)).filter(|id| ids.contains(id))),
                 // The newest messages may not have reached any store yet.
                 Err(error) if error.code() == Code::Unavailable && Instant::now() + PAUSE < deadline => {}

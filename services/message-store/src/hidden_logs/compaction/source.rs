@@ -116,7 +116,7 @@ pub(super) async fn read(
             rows_until: first + count - 1,
             ..Default::default()
         };
-        let found = times::find(&*rpc.storage, &rpc.handle, &query).await?;
+        let found = times::find(rpc, &query).await?;
         if !response.resolve_times(&found.rows, &found.holds) {
             return Err(StoreError::MessageNotFound(from));
         }

@@ -165,7 +165,7 @@ impl DelayLog {
         {
             let (topic_id, id, rows_until) = (self.id.0, response.first_id, response.last_id());
             let query = StoreFindTimeRequest { topic_id, id, rows_until, ..StoreFindTimeRequest::default() };
-            let found = times::find(&*rpc.storage, &rpc.handle, &query).await?;
+            let found = times::find(rpc, &query).await?;
             if !response.resolve_times(&found.rows, &[]) {
                 return Err(StoreError::MessageNotFound(from));
             }

@@ -1,6 +1,8 @@
 //! Serves a large payload chunk by chunk, limited by the caller's credit. Chunks of a payload that is still
 //! arriving are forwarded as they become durable.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -12,7 +14,8 @@ use trunkline_types::limits::{DEADLINE_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
-    MessageAddress, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, RecordAddress, read_payload_request,
+    ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, RecordAddress,
+    read_payload_request,
 };
 
 use crate::convert;
@@ -20,19 +23,21 @@ use crate::disk::chunks::STALLED_AFTER;
 use crate::disk::payloads::{self, PayloadRef};
 use crate::error::{RepairError, StoreError};
 use crate::mailbox::input::{PayloadInput, PayloadLocation, ReadInput, ReplicationInput};
+use crate::read::archived::Objects;
 use crate::read::cold;
 use crate::read::compacted::CompactedLog;
 use crate::rpc_context::{RpcContext, Workers, first_request};
 
 /// A payload that is being served.
-pub(super) struct PayloadReader {
-    at: (LogNo, Sequence),
-    pub(super) payload_ref: PayloadRef,
+pub(crate) struct PayloadReader {
+    pub(crate) descriptor: Arc<ChunkedPayload>,
+    /// The record and its payload on this store's disk. `None` if the message is archived.
+    local: Option<((LogNo, Sequence), PayloadRef)>,
     /// The number of durable chunks, or `None` if the payload is complete.
     durable_chunks: Option<watch::Receiver<u32>>,
-    /// Whether to repair a corrupt chunk before responding. True for reads by message ID, which come from pop
-    /// servers.
-    repair: bool,
+    /// Set for reads by message ID, which come from pop servers. Those continue in the archive, and repair a corrupt chunk before
+    /// responding.
+    message: Option<(TopicId, MessageId)>,
 }
 
 /// Handles a `READ_PAYLOAD` call.
@@ -54,17 +59,18 @@ pub(crate) async fn serve(
             (open_by_record(rpc, log, seq).await?, limited_bucket(rpc, caller, log, seq).await?)
         }
         read_payload_request::Target::Message(address) => {
+            let deadline = rpc.archive_deadline();
             if !first.uncommitted {
                 let id = MessageId(number(address.message_id, "message_id")?);
-                rpc.check_committed(TopicId(address.topic_id), id).await?;
+                rpc.check_committed(TopicId(address.topic_id), id, deadline).await?;
             }
-            (open_by_message(rpc, address).await?, None)
+            (open_by_message_until(rpc, address, Some(deadline)).await?, None)
         }
     };
-    let payload = Some((*reader.payload_ref.descriptor).clone());
+    let payload = Some((*reader.descriptor).clone());
     send_response(&responses, &ReadPayloadResponse { payload, chunk: Bytes::new() }).await?;
     let mut credit = first.credit;
-    for next in first.first_chunk..reader.payload_ref.descriptor.count() {
+    for next in first.first_chunk..reader.descriptor.count() {
         while credit == 0 {
             let more = timeout(DEADLINE_MAX, requests.next()).await??;
             let Some(more) = more else { return Ok(()) };
@@ -99,23 +105,14 @@ async fn limited_bucket(
 async fn open_by_record(rpc: &RpcContext, log: LogId, seq: Sequence) -> Result<PayloadReader, StoreError> {
     let log = match rpc.handle.request(|reply| PayloadInput::LocatePayload { log, seq, reply }).await? {
         Some(PayloadLocation::InFlight { log, payload_ref, durable_chunks }) => {
-            return Ok(PayloadReader {
-                at: (log, seq),
-                payload_ref,
-                durable_chunks: Some(durable_chunks),
-                repair: false,
-            });
+            let reader = PayloadReader::local((log, seq), payload_ref);
+            return Ok(PayloadReader { durable_chunks: Some(durable_chunks), ..reader });
         }
         Some(PayloadLocation::OnDisk(log)) => log,
         None => find_closed_log(rpc, &log, seq).await?.ok_or(StoreError::PayloadNotFound)?,
     };
     let payload_ref = payloads::find_for_record(&*rpc.storage, log, seq).await?;
-    Ok(PayloadReader {
-        at: (log, seq),
-        payload_ref: payload_ref.ok_or(StoreError::PayloadNotFound)?,
-        durable_chunks: None,
-        repair: false,
-    })
+    Ok(PayloadReader::local((log, seq), payload_ref.ok_or(StoreError::PayloadNotFound)?))
 }
 
 async fn find_closed_log(rpc: &RpcContext, log: &LogId, seq: Sequence) -> Result<Option<LogNo>, StoreError> {
@@ -123,15 +120,34 @@ async fn find_closed_log(rpc: &RpcContext, log: &LogId, seq: Sequence) -> Result
     Ok(located.filter(|location| seq < location.durable).map(|location| location.log))
 }
 
-/// Looks up a payload in the index. Returns `NOT_FOUND` if the message is not readable here.
-pub(super) async fn open_by_message(
+/// Looks up a payload in the index or the archive. Returns `NOT_FOUND` if the message is not readable here.
+pub(crate) async fn open_by_message(
     rpc: &RpcContext,
     address: MessageAddress,
 ) -> Result<PayloadReader, StoreError> {
-    let (topic_id, id) = (address.topic_id, MessageId(number(address.message_id, "message_id")?));
-    let not_here = || StoreError::MessageNotFound(id);
-    let topic = TopicId(topic_id);
+    open_by_message_until(rpc, address, None).await
+}
+
+/// Like [`open_by_message`], but waits for an object store only until `archive_deadline`.
+async fn open_by_message_until(
+    rpc: &RpcContext,
+    address: MessageAddress,
+    archive_deadline: Option<Instant>,
+) -> Result<PayloadReader, StoreError> {
+    let (topic, id) = (TopicId(address.topic_id), MessageId(number(address.message_id, "message_id")?));
     rpc.diverged.check(topic.bucket())?;
+    let message = Some((topic, id));
+    // The archive comes second, because an upload can overtake the lookup on disk.
+    let error = match open_on_disk(rpc, topic, id).await {
+        Ok(reader) => return Ok(PayloadReader { message, ..reader }),
+        Err(error) => error,
+    };
+    let payload = Box::pin(Objects::new(rpc, topic, archive_deadline).payload(id)).await?.ok_or(error)?;
+    Ok(PayloadReader { descriptor: Arc::new(payload), local: None, durable_chunks: None, message })
+}
+
+async fn open_on_disk(rpc: &RpcContext, topic: TopicId, id: MessageId) -> Result<PayloadReader, StoreError> {
+    let not_here = || StoreError::MessageNotFound(id);
     let at = match locate_record(rpc, topic, id).await? {
         Some(at) => at,
         None => {
@@ -145,13 +161,7 @@ pub(super) async fn open_by_message(
         }
     };
     let payload_ref = payloads::find_for_record(&*rpc.storage, at.0, at.1).await?;
-
-    Ok(PayloadReader {
-        at,
-        payload_ref: payload_ref.ok_or(StoreError::NotLarge(id))?,
-        durable_chunks: None,
-        repair: true,
-    })
+    Ok(PayloadReader::local(at, payload_ref.ok_or(StoreError::NotLarge(id))?))
 }
 
 /// Returns the record of a message in a topic's own log, or `None` if it is not readable there.
@@ -169,6 +179,15 @@ async fn locate_record(
 }
 
 impl PayloadReader {
+    fn local(at: (LogNo, Sequence), payload_ref: PayloadRef) -> Self {
+        Self {
+            descriptor: payload_ref.descriptor.clone(),
+            local: Some((at, payload_ref)),
+            durable_chunks: None,
+            message: None,
+        }
+    }
+
     /// Waits until `chunk` is durable here, sending heartbeats. Fails if the payload stalls or is dropped.
     async fn wait_for(
         &mut self,
@@ -191,16 +210,24 @@ impl PayloadReader {
         Ok(())
     }
 
-    pub(super) async fn read(&self, rpc: &RpcContext, next: u32) -> Result<Bytes, StoreError> {
-        if let Some(bytes) = payloads::read_chunk(&*rpc.storage, &self.payload_ref, next).await {
+    pub(crate) async fn read(&self, rpc: &RpcContext, next: u32) -> Result<Bytes, StoreError> {
+        if let Some((_, payload_ref)) = &self.local
+            && let Some(bytes) = payloads::read_chunk(&*rpc.storage, payload_ref, next).await
+        {
             return Ok(bytes);
         }
-        if !self.repair {
+        if let Some((topic, id)) = self.message
+            && let Some(bytes) = Box::pin(Objects::new(rpc, topic, None).chunk(id, next)).await?
+        {
+            return Ok(bytes);
+        }
+        let (at, payload_ref) = self.local.as_ref().ok_or(StoreError::PayloadNotFound)?;
+        if self.message.is_none() {
             // The calling store can use another replica, so repair the chunk in the background.
-            rpc.repairer.chunk_in_background(self.at, self.payload_ref.clone(), next);
+            rpc.repairer.chunk_in_background(*at, payload_ref.clone(), next);
             return Err(StoreError::ChunkUnreadable(next));
         }
-        let repaired = rpc.repairer.repair_chunk(self.at, &self.payload_ref, next).await;
+        let repaired = rpc.repairer.repair_chunk(*at, payload_ref, next).await;
         repaired.map_err(|error| match error {
             RepairError::Deleted => StoreError::PayloadNotFound,
             error => StoreError::Repair(format!("chunk {next} of a payload"), error),

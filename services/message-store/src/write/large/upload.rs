@@ -79,7 +79,7 @@ pub(crate) async fn copy_local(
     topic: TopicId,
 ) -> Result<UploadGuard, StoreError> {
     let reader = open_by_message(rpc, from).await?;
-    let payload = &reader.payload_ref.descriptor;
+    let payload = &reader.descriptor;
     let header =
         UploadHeader { topic, principal: None, bytes: payload.bytes, chunk_bytes: payload.chunk_bytes };
     let upload = rpc.handle.request(|reply| AppendInput::BeginUpload { header, reply }).await??;

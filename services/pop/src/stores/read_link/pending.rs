@@ -54,6 +54,8 @@ pub(crate) struct ReadParams {
     /// Whether this is a long poll, which waits for a first message until the caller cancels it.
     pub(crate) long_poll: bool,
     pub(crate) uncommitted: bool,
+    /// See [`TaggedRead::no_archive_wait`].
+    pub(crate) no_archive_wait: bool,
     /// Whether the read may wait for several batching ticks.
     pub(crate) may_linger: bool,
     /// When the caller cancels the read.
@@ -387,6 +389,7 @@ fn encode_read(tag: u64, params: &ReadParams) -> TaggedRead {
         read: Some(read),
         wait: params.long_poll && ends.is_none(),
         ends,
+        no_archive_wait: params.no_archive_wait,
         principal_tag: params.principal.map_or(0, u64::from),
         traceparent: params.traceparent.clone().unwrap_or_default(),
     }
@@ -403,6 +406,7 @@ mod tests {
         let (caller, result) = oneshot::channel();
         let topic = TopicId::new(1, Bucket(1));
         let params = ReadParams {
+            no_archive_wait: false,
             topic,
             principal: None,
             from,
