@@ -129,10 +129,15 @@ impl ClusterMap {
         next
     }
 
-    /// Returns the URLs that this map lists and `next` does not. The cluster no longer deletes objects there.
+    /// Returns the URLs that this map lists and `next` does not. The cluster no longer deletes objects there. A URL that differs from a
+    /// kept one only in its options is omitted, because it may name the same objects.
     pub fn dropped_locations<'a>(&'a self, next: &Self) -> Vec<&'a str> {
-        let is_kept =
-            |url: &str| next.archive.values().flat_map(ArchiveLocation::urls).any(|kept| kept == url);
+        fn place(url: &str) -> &str {
+            let without_options = url.split_once('?').map_or(url, |(place, _)| place);
+            without_options.trim_start_matches("file://").trim_end_matches('/')
+        }
+        let kept = || next.archive.values().flat_map(ArchiveLocation::urls);
+        let is_kept = |url: &str| kept().any(|kept| place(kept) == place(url));
         let mut dropped: Vec<&str> = self.archive.values().flat_map(ArchiveLocation::urls).collect();
         dropped.retain(|url| !is_kept(url));
         dropped.sort_unstable();

@@ -154,7 +154,7 @@ impl LocationReconciler {
         if !check.read_marker().await?.lacks_marker {
             return Ok(());
         }
-        // A location that has lost its marker may be an unmounted directory, so only an operator restores that marker.
+        // A location that has lost its marker may be an unmounted directory, so this task does not restore it.
         let reports = self.poller.archive_reports(map, |_| true).await;
         if reports.values().any(|report| report.objects > 0) {
             return Ok(());

@@ -11,7 +11,7 @@
 //! [`verify`] encrypts the marker again to the store's current keys. The marker thus follows a rotation that first adds a key and
 //! later removes the old one, but a store whose key was replaced cannot read it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -161,12 +161,10 @@ async fn read_probes(
     locations: &Locations,
     location: &Location,
     nonce: u64,
-    writers: &HashMap<u64, String>,
+    writers: &BTreeMap<u64, String>,
 ) -> Result<(), MarkerError> {
     // A listing may lack new objects, so this only tests the permission.
     location.list(probe_folder(locations)).try_next().await?;
-    let mut writers = Vec::from_iter(writers.clone());
-    writers.sort();
     let read_probe = |(writer, name): (u64, String)| async move {
         let path = probe_path(locations, nonce, NodeId(writer));
         match read(locations, location, path, &format!("the object that {name} has just written")).await {
@@ -174,7 +172,7 @@ async fn read_probes(
             result => result.map(drop),
         }
     };
-    stream::iter(writers).map(read_probe).buffered(PROBE_READS_MAX).try_collect().await
+    stream::iter(writers.clone()).map(read_probe).buffered(PROBE_READS_MAX).try_collect().await
 }
 
 /// Returns a marker or a probe as it is stored, if the current keys decrypt it.

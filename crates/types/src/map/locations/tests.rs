@@ -78,6 +78,8 @@ fn previous_url_stays_until_the_new_one_is_filled() {
     let done = filled(&moved);
     assert_eq!((urls(&done, "nyc"), done.cutover), (vec!["s3://new"], moved.cutover));
     assert_eq!(moved.dropped_locations(&done), ["s3://n"]);
+    let same_place = set(&archiving(), &[("nyc", "s3://n/?credentials=new")]);
+    assert!(same_place.dropped_locations(&filled(&same_place)).is_empty());
 }
 
 #[test]
