@@ -38,6 +38,7 @@
 //! beyond a log's committed end. Chunks are deleted with their record, or if they never had one. A whole bucket is
 //! deleted only if a committed map no longer assigns it to the store, and the store was a learner or a drained leaver.
 
+mod archive;
 mod convert;
 mod describe;
 mod disk;

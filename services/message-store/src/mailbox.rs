@@ -3,6 +3,7 @@
 pub(crate) mod disk_permits;
 pub(crate) mod input;
 pub(crate) mod stream_queue;
+pub(crate) mod sweep;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,10 +18,11 @@ use trunkline_types::{MutexExt as _, NodeId};
 
 use crate::error::WorkerStopped;
 use crate::mailbox::input::{
-    AppendInput, CatchUpInput, ChangeInput, DescribeInput, ExpiryInput, IndexWrite, MeasureInput,
+    AppendInput, ArchiveInput, CatchUpInput, ChangeInput, DescribeInput, ExpiryInput, IndexWrite, MeasureInput,
     PayloadInput, ReadInput, RepairInput, ReplicationInput, SequencingInput, SizeInput,
 };
 use crate::mailbox::stream_queue::{StreamRx, StreamTx, channel};
+use crate::mailbox::sweep::SweepInput;
 
 const INPUTS_MAX: usize = 1_024;
 /// The maximum number of replicated bytes that may wait to be written.
@@ -35,6 +37,7 @@ const STREAM_QUEUE_MAX: usize = 4;
 #[derive(Debug)]
 pub(crate) enum Input {
     Append(AppendInput),
+    Archive(ArchiveInput),
     Payload(PayloadInput),
     CatchUp(CatchUpInput),
     Change(ChangeInput),
@@ -46,6 +49,7 @@ pub(crate) enum Input {
     Replication(ReplicationInput),
     Sequencing(SequencingInput),
     Size(SizeInput),
+    Sweep(SweepInput),
     Expiry(ExpiryInput),
 }
 
@@ -61,6 +65,7 @@ macro_rules! impl_from {
 
 impl_from!(
     Append(AppendInput),
+    Archive(ArchiveInput),
     Payload(PayloadInput),
     CatchUp(CatchUpInput),
     Change(ChangeInput),
@@ -72,6 +77,7 @@ impl_from!(
     Replication(ReplicationInput),
     Sequencing(SequencingInput),
     Size(SizeInput),
+    Sweep(SweepInput),
     Expiry(ExpiryInput)
 );
 

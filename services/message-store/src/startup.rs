@@ -16,6 +16,8 @@ use trunkline_ports::{Load, NodeContext, Resource, Storage};
 use trunkline_rpc::Router;
 use trunkline_types::ByteSizeExt as _;
 
+use crate::archive::status::{self as archive_status, ArchiveStatus};
+use crate::archive::{self, UploadLimits};
 use crate::disk::chunks::ChunkDisk;
 use crate::disk::journal::JournaledStorage;
 use crate::disk::recover::{self, Recovered, SavedRoles};
@@ -136,36 +138,47 @@ pub fn start(
         };
         ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
         let (mut contexts, mut compactions, mut stats) = (Vec::new(), Vec::new(), Vec::new());
+        let (limits, mut archives) = (Arc::new(UploadLimits::new(&common.options.archive, &ctx.load)), Vec::new());
         for worker in workers {
             let registry = registry_of(registry, worker.handle.worker, count);
             let (rpc, compaction, worker_stats) = start_worker(worker, &common, registry);
+            archives.push(archive::start(rpc.clone(), common.options.archive.clone(), limits.clone(), registry));
             contexts.push(rpc);
             compactions.push(compaction);
             stats.push(worker_stats);
         }
-        let loads: Vec<Load> = contexts.iter().map(|rpc| rpc.ctx.load.clone()).collect();
-        let (for_status, for_readiness) = (stats.clone(), stats.clone());
+        let (status, for_readiness) = (status(&contexts, stats.clone(), archives, scrubber), stats.clone());
         Ok(Service {
             internal: service::router(Workers::new(map, contexts), compactions),
             public: Router::new(),
             topic_names: None,
-            status: Arc::new(move || {
-                let report = for_status.iter().map(|stats| stats.status()).reduce(combine_reports);
-                NodeReport {
-                    scrub: Some(scrubber.status()),
-                    bottleneck: loads
-                        .iter()
-                        .find_map(Load::bottleneck)
-                        .map_or("", Resource::as_str)
-                        .to_owned(),
-                    disk_slow: loads.iter().any(|load| load.disk().is_slow()),
-                    ..report.unwrap_or_default()
-                }
-            }),
+            status: Arc::new(status),
             ready: Arc::new(move || for_readiness.iter().all(|stats| stats.is_ready())),
             drained: Box::pin(drained(stats)),
         })
     })
+}
+
+/// Returns the function that reports the store's status.
+fn status(
+    contexts: &[RpcContext],
+    stats: Vec<Arc<StoreStats>>,
+    archives: Vec<Arc<ArchiveStatus>>,
+    scrubber: Scrubber,
+) -> impl Fn() -> NodeReport + use<> {
+    let loads: Vec<Load> = contexts.iter().map(|rpc| rpc.ctx.load.clone()).collect();
+    let map = contexts[0].ctx.map.clone();
+    move || {
+        let report = stats.iter().map(|stats| stats.status()).reduce(combine_reports);
+        let archive = archives.iter().map(|archive| archive.report()).reduce(archive_status::combine);
+        NodeReport {
+            scrub: Some(scrubber.status()),
+            bottleneck: loads.iter().find_map(Load::bottleneck).map_or("", Resource::as_str).to_owned(),
+            disk_slow: loads.iter().any(|load| load.disk().is_slow()),
+            archive: archive.filter(|_| !map.borrow().archive.is_empty()),
+            ..report.unwrap_or_default()
+        }
+    }
 }
 
 /// Returns the registry for the metrics of one of `count` workers.

@@ -444,6 +444,10 @@ impl ReceivedBytes {
         self.0.get(usize::from(bucket.0)).copied().unwrap_or(0)
     }
 
+    pub(crate) fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
     pub(crate) fn reset(&mut self, buckets: &BTreeSet<Bucket>) {
         for bucket in buckets {
             self.0.get_mut(usize::from(bucket.0)).into_iter().for_each(|bytes| *bytes = 0);

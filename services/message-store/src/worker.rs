@@ -23,6 +23,7 @@ use trunkline_rpc::process::align_timer;
 use trunkline_types::ByteSizeExt as _;
 use trunkline_types::limits::PROGRESS_INTERVAL;
 
+use crate::archive::{partitions, sweep};
 use crate::describe;
 use crate::disk::journal::JournaledStorage;
 use crate::disk::loader::{LoadPurpose, LoadResult};
@@ -41,6 +42,7 @@ use crate::recovery::change::ChangeProgress;
 use crate::repair;
 use crate::retention::deleter::BucketDeleter;
 use crate::retention::purge::Purger;
+use crate::retention::reclaim::ReclaimMode;
 use crate::retention::sizes::{TopicSizes, measure};
 use crate::retention::usage::TopicUsage;
 use crate::rpc_context::RpcContext;
@@ -88,6 +90,7 @@ pub(crate) struct Worker {
     change: ChangeProgress,
     deleter: BucketDeleter,
     purger: Purger,
+    reclaim_mode: ReclaimMode,
     sizes: TopicSizes,
     schedulers: Schedulers,
     witnesses: Witnesses,
@@ -128,6 +131,7 @@ impl Worker {
             change: ChangeProgress::new(storage.clone()),
             deleter: BucketDeleter::new(ctx.clone(), handle.clone(), storage.clone()),
             purger: Purger::new(metrics.clone(), &ctx.load),
+            reclaim_mode: ReclaimMode::new(storage.clone(), &options.archive),
             sizes: TopicSizes::new(&mut store, init.usage),
             schedulers: init.schedulers,
             witnesses: Witnesses::recover(&store, init.has_same_witnesses),
@@ -218,6 +222,10 @@ impl Worker {
         let (store, payloads) = (&mut self.store, &mut self.payloads);
         match input {
             Input::Append(input) => self.primary.on_input(store, payloads, input),
+            Input::Archive(input) => {
+                partitions::on_input(store, &self.sizes, |group| self.catch_up.is_copying(group), input);
+            }
+            Input::Sweep(input) => sweep::view::on_input(store, |group| self.catch_up.is_copying(group), input),
             Input::Payload(input) => payloads.on_input(store, input),
             Input::CatchUp(input) => {
                 self.catch_up.on_input(store, payloads, |log, end| self.primary.waits_below(log, end), input);
@@ -502,6 +510,7 @@ impl Worker {
         let now = self.store.now();
         self.store.evict_unread(|bucket| self.readers.was_read(bucket, now));
         self.purger.each_second(&self.store);
+        self.reclaim_mode.update(&self.store.layout.map);
         self.schedulers.update(&mut self.store);
         self.publish();
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use trunkline_cluster::peers::PeerSelector;
 
+use crate::archive::limits::UploadLimits;
 use crate::archive::metrics::ArchiveMetrics;
 use crate::archive::status::ArchiveStatus;
 use crate::options::ArchiveOptions;
@@ -31,7 +32,12 @@ impl ArchiveContext {
         let status = Arc::new(ArchiveStatus::new(metrics.clone()));
         Self { peers: PeerSelector::new(rpc.ctx.clone()), rpc, options, status, metrics, limits }
     }
-}
 
-/// The memory and the rate of uploads, which all workers of a store share.
-pub(crate) struct UploadLimits;
+    /// Waits until the cluster map has locations. Sets no timer.
+    pub(super) async fn until_archiving(&self) {
+        let mut map = self.rpc.ctx.map.clone();
+        if map.wait_for(|map| !map.archive.is_empty()).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}

@@ -228,11 +228,17 @@ pub(crate) struct LocalPartition {
     pub(crate) aborted_below: MessageId,
     pub(crate) next_serial: u64,
     pub(crate) first_object: Option<ArchivedObject>,
-    /// The ID after the last object, or 0 if there is none.
-    pub(crate) archived_below: MessageId,
+    pub(crate) last_object: Option<ArchivedObject>,
     /// The number of objects, and their total size in bytes.
     pub(crate) objects: u64,
     pub(crate) object_bytes: u64,
+}
+
+impl LocalPartition {
+    /// Returns the ID after the last object, or 0 if there is none.
+    pub(crate) fn archived_below(&self) -> MessageId {
+        self.last_object.map_or(MessageId(0), |last| last.end)
+    }
 }
 
 /// A request to measure the topics of some buckets for the storage quotas.

@@ -1,0 +1,85 @@
+//! Decides whether the disk is short of space, and estimates when it is full.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trunkline_ports::{DiskFill, FreeSpace, Storage};
+
+use crate::options::ArchiveOptions;
+
+/// The time over which the growth is averaged. It covers the bursts in which the storage frees space.
+const GROWTH_WINDOW: Duration = Duration::from_secs(3_600);
+
+/// The space of a store's disk at one time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DiskSpace {
+    fill: DiskFill,
+    /// The bytes that messages can still use.
+    pub(super) free_bytes: u64,
+}
+
+impl DiskSpace {
+    pub(super) fn of(storage: &dyn Storage) -> Self {
+        let (fill, FreeSpace { bytes, reserve }) = (storage.disk_fill(), storage.free_space());
+        let unused = fill.map_or(u64::MAX, |fill| fill.capacity_bytes.saturating_sub(fill.used_bytes));
+        Self { fill: fill.unwrap_or_default(), free_bytes: bytes.min(unused).saturating_sub(reserve) }
+    }
+
+    /// Returns whether the disk is above `disk-fill-percent`, or has reached its reserve.
+    pub(super) fn is_short(&self, options: &ArchiveOptions) -> bool {
+        let limit = u128::from(self.fill.capacity_bytes) * u128::from(options.disk_fill_percent) / 100;
+        self.free_bytes == 0 || u128::from(self.fill.used_bytes) > limit
+    }
+}
+
+/// The recent use of a disk.
+#[derive(Debug, Default)]
+pub(super) struct Growth {
+    used_bytes: VecDeque<(Instant, u64)>,
+}
+
+impl Growth {
+    /// Adds a sample, and returns the seconds until the disk is full. They are 0 if it is not growing, and 1 if it is full.
+    pub(super) fn update(&mut self, space: DiskSpace, now: Instant) -> u64 {
+        self.used_bytes.retain(|(at, _)| now - *at <= GROWTH_WINDOW);
+        self.used_bytes.push_back((now, space.fill.used_bytes));
+        if space.free_bytes == 0 {
+            return 1;
+        }
+        let (since, used_before) = self.used_bytes[0];
+        let grown = u128::from(space.fill.used_bytes.saturating_sub(used_before));
+        let left_ms = (u128::from(space.free_bytes) * (now - since).as_millis()).checked_div(grown);
+        left_ms.map_or(0, |ms| u64::try_from(ms / 1_000).unwrap_or(u64::MAX).max(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_testkit::MemoryStorage;
+
+    use super::*;
+
+    fn space(used_bytes: u64) -> DiskSpace {
+        let storage = MemoryStorage::new();
+        storage.set_fill(DiskFill { used_bytes, capacity_bytes: 1_000 });
+        DiskSpace::of(&storage)
+    }
+
+    #[tokio::test]
+    async fn disk_is_short_above_the_limit_or_without_room() {
+        let (options, unknown) = (ArchiveOptions::default(), MemoryStorage::new());
+        assert_eq!([700, 701].map(|used| space(used).is_short(&options)), [false, true]);
+        assert!(!DiskSpace::of(&unknown).is_short(&options));
+        unknown.set_has_room(false);
+        assert!(DiskSpace::of(&unknown).is_short(&options));
+    }
+
+    #[tokio::test]
+    async fn time_until_full_follows_the_growth_of_the_last_hour() {
+        let (mut growth, started) = (Growth::default(), Instant::now());
+        let samples = [(0, 100), (100, 200), (3_000, 100), (3_700, 600), (7_300, 600), (7_310, 1_000)];
+        let seconds = samples.map(|(at, used)| growth.update(space(used), started + Duration::from_secs(at)));
+        assert_eq!(seconds, [0, 800, 0, 3_600, 0, 1]);
+    }
+}
