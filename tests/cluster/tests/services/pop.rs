@@ -1,6 +1,7 @@
 //! The pop servers of three datacenters, with all services that they call.
 
 mod access;
+mod archive;
 mod batches;
 mod cluster;
 mod commits;

@@ -4,6 +4,8 @@ mod cluster;
 mod reader;
 
 mod archive_index;
+mod archive_reads;
+mod archive_sweep;
 mod batches;
 mod catch_up;
 mod chaos;
