@@ -148,11 +148,8 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
             compaction: compaction.map(Into::into),
         }),
         OrderEvent::Archived { topic, state, objects } => {
-            order_event::Kind::Archived(internal::ArchivedEvent {
-                topic_id: topic.0,
-                state: Some((*state).into()),
-                objects: objects.iter().map(|&object| object.into()).collect(),
-            })
+            let (state, objects) = (Some((*state).into()), objects.iter().map(|&one| one.into()).collect());
+            order_event::Kind::Archived(internal::ArchivedEvent { topic_id: topic.0, state, objects })
         }
         OrderEvent::OpenFrom { topic, first, ended_ms } => order_event::Kind::OpenFrom(internal::OpenFrom {
             ended_ms: ended_ms.unwrap_or(0),
@@ -354,6 +351,7 @@ mod tests {
             message_bytes: max,
             commit_time_max_ms: max,
             timestamp_max_ms: Some(max),
+            aborted: max,
         };
         let state = ArchiveState { next_serial: max, earliest: id, below: id };
         for count in [0, ENTRY_OBJECTS_MAX] {

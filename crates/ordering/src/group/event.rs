@@ -15,7 +15,7 @@ use super::retention::Retention;
 const EVENT_BYTES: usize = 96;
 const RUN_BYTES: usize = 72;
 const PRODUCER_BYTES: usize = 20;
-const OBJECT_BYTES: usize = 112;
+const OBJECT_BYTES: usize = 120;
 
 /// A result of an applied Raft entry, such as new message IDs or a deleted topic. The message-id nodes stream these
 /// events to the stores, which build their index from them.
