@@ -3,6 +3,7 @@
 mod cluster;
 mod reader;
 
+mod archive;
 mod archive_index;
 mod archive_reads;
 mod archive_sweep;
