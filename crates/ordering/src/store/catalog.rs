@@ -273,17 +273,7 @@ impl Catalog {
             OrderEvent::TopicCreated { topic, name, options, .. } => {
                 self.topics.stage_created(topic, name, options, rows);
             }
-            OrderEvent::TopicDeleted { topic } => {
-                if self.topics.stage_deleted(topic, at.index, rows) {
-                    self.producers.delete(topic);
-                    rows.push(RowWrite::ForgetProducers(topic));
-                }
-                // The copy of another bucket can be ahead of the events, and have announced that this one is durable
-                // everywhere. The purge must still wait for the topic's last index rows.
-                if self.may_purge(topic) {
-                    self.groups.schedule_purge(group, topic, at.index);
-                }
-            }
+            OrderEvent::TopicDeleted { topic } => self.stage_deleted(group, at.index, topic, rows),
             OrderEvent::TopicConfigured { topic, options, .. } => {
                 self.topics.stage_options(topic, options, rows)
             }
@@ -344,6 +334,19 @@ impl Catalog {
             }
             _ => event.bucket(),
         })
+    }
+
+    /// Stages the deletion of a topic by the event at `index`.
+    fn stage_deleted(&mut self, group: u16, index: u64, topic: TopicId, rows: &mut Vec<RowWrite>) {
+        if self.topics.stage_deleted(topic, index, rows) {
+            self.producers.delete(topic);
+            rows.push(RowWrite::ForgetProducers(topic));
+        }
+        // The copy of another bucket can be ahead of the events, and have announced that this one is durable
+        // everywhere. The purge must still wait for the topic's last index rows.
+        if self.may_purge(topic) {
+            self.groups.schedule_purge(group, topic, index);
+        }
     }
 
     fn stage_ordered(

@@ -74,7 +74,8 @@ async fn only_a_row_per_object_outlasts_archiving_and_restarts() {
         wait_for_rows(&cluster, SEA, family, 0).await;
     }
     wait_for_rows(&cluster, SEA, "orders", 1).await;
-    assert!(rows(&cluster, SEA, "times") <= 64, "{} commit times", rows(&cluster, SEA, "times"));
+    // Commit times are deleted only when a purge passes a multiple of 256 IDs.
+    assert!(rows(&cluster, SEA, "times") <= 256, "{} commit times", rows(&cluster, SEA, "times"));
 
     cluster.restart(&[SEA]).await;
     assert_serves(&cluster, SEA, topic, 1..401).await;
@@ -234,12 +235,12 @@ async fn receipt_of_an_archived_message_has_not_expired() {
 async fn backlog_still_excludes_aborted_messages() {
     let (cluster, topic) = start().await;
     let mut producer = Producer::new(&cluster, topic, 1);
-    for _ in 0..100 {
+    for _ in 0..150 {
         producer.push(&cluster, &["aborted"]).await;
         producer.abort(&cluster);
         producer.push(&cluster, &["committed"]).await;
         producer.commit(&cluster);
     }
-    wait_until_purged(&cluster, topic, 201).await;
-    assert_eq!(cluster.describe(SEA, topic, 2).await.compacted_after, 99);
+    wait_until_purged(&cluster, topic, 301).await;
+    assert_eq!(cluster.describe(SEA, topic, 2).await.compacted_after, 149);
 }
