@@ -25,7 +25,7 @@ async fn archive(cluster: &TestCluster, partitions: u32, count: u32) {
     }
     cluster.topics.set_options(
         "t",
-        v1::TopicOptions { partitions, local_retention_age: Some(SECOND), ..Default::default() },
+        v1::TopicOptions { partitions, local_retention_age: SECOND.try_into().ok(), ..Default::default() },
     );
     for partition in 0..count {
         let topic = cluster.topics.partition(partition).partition_id("t");

@@ -29,7 +29,7 @@ fn kept_local() -> TopicOptions {
 }
 
 fn archived_at_once() -> TopicOptions {
-    TopicOptions { local_retention_age: Some(SECOND), ..TopicOptions::default() }
+    TopicOptions { local_retention_age: SECOND.try_into().ok(), ..TopicOptions::default() }
 }
 
 fn one_store() -> MapBuilder {
