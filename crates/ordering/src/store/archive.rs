@@ -71,11 +71,8 @@ impl ArchiveIndex {
     pub fn message_bytes(&self) -> u64 {
         let Some(first) = self.objects.front() else { return 0 };
         let expired_ids = self.state.earliest.saturating_since(first.first);
-        self.totals.message_bytes.saturating_sub(scale(
-            first.message_bytes,
-            expired_ids,
-            first.end - first.first,
-        ))
+        let expired_bytes = scale(first.message_bytes, expired_ids, first.end - first.first);
+        self.totals.message_bytes.saturating_sub(expired_bytes)
     }
 
     /// Returns the size of the messages in the objects that start at `from` or later, and have no expired message. It never

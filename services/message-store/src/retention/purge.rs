@@ -354,15 +354,12 @@ impl Purger {
     }
 }
 
-/// Deletes the ranges of aborted IDs and the holds whose messages have all been purged. The ranges of archived messages stay
-/// until they expire, so that a backlog is counted without reading objects.
+/// Deletes the ranges of aborted IDs and the holds whose messages have all been purged.
 fn delete_transaction_rows(store: &mut StoreState, id: TopicId) {
     let Some(topic) = store.catalog.topic(id) else { return };
     let (bounds, below) = (topic.transactions, topic.purged_below);
     if bounds.aborted_below.0 > 0 {
-        let archived = topic.archive().and_then(|archive| archive.state().first());
-        let (from, to) =
-            (keys::topic_key(id), keys::id_key(id, archived.map_or(below, |first| first.min(below))));
+        let (from, to) = (keys::topic_key(id), keys::id_key(id, below));
         store.batcher.edit_batch(|batch| batch.delete_range(keys::ABORTED, from, to));
     }
     if bounds.held_below.0 > 0 {

@@ -243,4 +243,5 @@ async fn backlog_still_excludes_aborted_messages() {
     }
     wait_until_purged(&cluster, topic, 301).await;
     assert_eq!(cluster.describe(SEA, topic, 2).await.compacted_after, 149);
+    assert!(rows(&cluster, SEA, "delays") < 50, "the aborted ranges are purged too");
 }
