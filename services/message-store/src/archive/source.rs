@@ -22,6 +22,7 @@ use crate::mailbox::input::LocalPartition;
 
 /// What an object has for some consecutive IDs.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "almost all are batches")]
 pub(super) enum Content {
     /// `chunks` are those of a large payload.
     Batch { batch: ArchivedBatch, chunks: Vec<Bytes> },

@@ -4,7 +4,6 @@
 //! key, and therefore a new name. Building it again would thus leave garbage in the locations that work.
 
 use std::ops::Range;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +33,8 @@ const PIPELINE_OBJECTS: usize = 3;
 const RANGES_MAX: usize = 32_000;
 /// The pauses between the attempts to write one object to one location.
 const PUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(20));
+/// The number of those attempts after which the failure is logged.
+const LOGGED_FAILURES: u64 = 6;
 
 /// The bounds of an upload of local messages.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +55,7 @@ pub(super) async fn write_local(context: &ArchiveContext, plan: &Plan) -> Result
     let target = &Target::verified(context, plan.topic, plan.serial).await?;
     let builder = Builder { context, plan, source: None, built: 0, started: Instant::now() };
     let built = stream::try_unfold(builder, Builder::next);
-    let mut stored = pin!(built.map(|built| target.store_patiently(built)).buffered(PIPELINE_OBJECTS));
+    let mut stored = built.map(|built| target.store_patiently(built)).buffered(PIPELINE_OBJECTS).boxed();
     let mut objects = Vec::new();
     while let Some(result) = stored.next().await {
         match result {
@@ -210,9 +211,12 @@ impl<'a> Target<'a> {
     }
 
     async fn put_patiently(&self, location: &Location, built: &Built<'_>) -> Result<(), UploadError> {
-        let mut backoff = PUT_BACKOFF;
+        let (mut backoff, mut failures) = (PUT_BACKOFF, 0);
         while let Err(error) = self.put(location, &built.object, &built.parts).await {
-            tracing::debug!(topic = %self.topic, %error, "failed to write an object");
+            failures += 1;
+            if failures == LOGGED_FAILURES {
+                tracing::info!(topic = %self.topic, %error, "an upload keeps failing, and waits for its location");
+            }
             backoff.wait(&self.context.rpc.ctx.process).await;
             self.check_needed(&built.object).await?;
         }
