@@ -99,9 +99,7 @@ fn expires_at_ms(object: &ArchivedObject, expiry_age: Option<Duration>) -> Optio
 /// Scans the partitions of one worker, and rewrites the objects that are due.
 pub(super) async fn run(context: Arc<ArchiveContext>, metrics: SweepMetrics) {
     let (rpc, mut objects) = (&context.rpc, TrimmedObjects::default());
-    if rpc.ctx.map.clone().wait_for(|map| !map.archive.is_empty()).await.is_err() {
-        return;
-    }
+    context.until_archiving().await;
     let deadline = rpc.locations.erasure_deadline();
     let interval = (deadline / SCANS_PER_DEADLINE).clamp(SCAN_INTERVAL_MIN, SCAN_INTERVAL_MAX);
     // The first scan waits only until the store has its peers, so that frequent restarts do not prevent it.
@@ -140,8 +138,12 @@ async fn rewrite(
         let row = view.archives.remove(&topic).and_then(|archive| archive.object_of(state.first()?).copied());
         let Some(row) = row.filter(|row| row.digest == digest) else { break };
         let written = write_object(context, topic, state.next_serial, state.earliest..row.end).await?;
-        if group::propose(context, topic, &Upload { replaces_first: true, ..written }).await?.committed {
+        let answer = group::propose(context, topic, &Upload { replaces_first: true, ..written }).await?;
+        if answer.committed {
             return Ok(true);
+        }
+        if answer.state.next_serial == state.next_serial {
+            return Err(UploadError::Refused);
         }
     }
     Ok(false)
