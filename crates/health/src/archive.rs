@@ -87,7 +87,7 @@ pub(crate) fn problems(
     let mut problems = Vec::from_iter(urls.into_iter().filter_map(|url| failing(nodes, url)));
     problems.extend(paused(summary, map, &is_down));
     problems.extend(backlog(summary, !problems.is_empty()));
-    problems.extend(damage(nodes, map));
+    problems.extend(damage(nodes));
     problems.extend(used().filter(|location| location.state() == LocationState::Filling).map(filling));
     problems
 }
@@ -158,10 +158,11 @@ fn backlog(summary: &ArchiveSummary, is_stopped: bool) -> Option<Problem> {
     Some(problem(severity, "archive_backlog", text, next_step))
 }
 
-fn damage(nodes: &[NodeStatus], map: &ClusterMap) -> Option<Problem> {
-    let count = total(nodes, map, |report| report.damaged_objects);
+fn damage(nodes: &[NodeStatus]) -> Option<Problem> {
+    // One replica or several can have found the same object.
+    let count = archiving(nodes).map(|(_, report)| report.damaged_objects).max()?;
     let objects = if count == 1 { "object is" } else { "objects are" };
-    let summary = format!("{count} archived {objects} missing or damaged in every location");
+    let summary = format!("at least {count} archived {objects} missing or damaged in every location");
     let next_step = "Reads of those messages fail. The stores' logs name the objects. Put back a copy, or trim the messages \
                      (docs/operations/alerts.md).";
     (count > 0).then(|| problem(Critical, "archive_damaged", summary, next_step))

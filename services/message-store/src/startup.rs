@@ -170,12 +170,13 @@ fn status(
     let map = contexts[0].ctx.map.clone();
     move || {
         let report = stats.iter().map(|stats| stats.status()).reduce(combine_reports);
+        let has_totals = archives.iter().all(|archive| archive.has_totals());
         let archive = archives.iter().map(|archive| archive.report()).reduce(archive_status::combine);
         NodeReport {
             scrub: Some(scrubber.status()),
             bottleneck: loads.iter().find_map(Load::bottleneck).map_or("", Resource::as_str).to_owned(),
             disk_slow: loads.iter().any(|load| load.disk().is_slow()),
-            archive: archive.filter(|_| !map.borrow().archive.is_empty()),
+            archive: archive.filter(|_| has_totals && !map.borrow().archive.is_empty()),
             ..report.unwrap_or_default()
         }
     }

@@ -72,7 +72,7 @@ fn damage_is_critical_and_filling_is_a_notice() {
     fixture
         .edit("mci-message-store-1", |status| status.archive.as_mut().unwrap().damaged_objects = 1)
         .assert_problems(&[
-            "Critical: 1 archived object is missing or damaged in every location",
+            "Critical: at least 1 archived object is missing or damaged in every location",
             "Notice: the stores of sea are copying the objects that its archive location s3://new lacks",
         ]);
     assert!(fixture.advice().contains("Keep s3://sea until"));

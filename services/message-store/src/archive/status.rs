@@ -1,6 +1,7 @@
 //! The archive's part of the store's status.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use trunkline_api::admin_v1::{ArchiveReport, LocationReport};
 use trunkline_types::MutexExt as _;
@@ -19,12 +20,18 @@ pub(super) struct ScanTotals {
 /// The latest report of one worker. Each setter also updates the gauges.
 pub(crate) struct ArchiveStatus {
     report: Mutex<ArchiveReport>,
+    has_totals: AtomicBool,
     metrics: ArchiveMetrics,
 }
 
 impl ArchiveStatus {
     pub(super) fn new(metrics: ArchiveMetrics) -> Self {
-        Self { report: Mutex::default(), metrics }
+        Self { report: Mutex::default(), has_totals: AtomicBool::new(false), metrics }
+    }
+
+    /// Returns whether a scan has ended. Until then, the report would wrongly state that there are no objects.
+    pub(crate) fn has_totals(&self) -> bool {
+        self.has_totals.load(Ordering::Acquire)
     }
 
     pub(crate) fn report(&self) -> ArchiveReport {
@@ -48,6 +55,7 @@ impl ArchiveStatus {
             report.archived_bytes = totals.archived_bytes;
             report.objects = totals.objects;
         });
+        self.has_totals.store(true, Ordering::Release);
     }
 
     /// Sets the fields that concern the whole store. Only one worker does so.

@@ -8,8 +8,8 @@
 //! - on its own for the locations of a cluster's first map, as soon as all stores run. That changes no map, and needs no operator.
 //!   Until then [`verify`] fails, so nothing is archived.
 //!
-//! [`verify`] encrypts the marker again to the store's current keys. The marker thus follows a rotation that first adds a key and
-//! later removes the old one, but a store whose key was replaced cannot read it.
+//! [`verify`] regularly encrypts the marker again to the store's current keys. The marker thus follows a rotation that first adds
+//! a key and later removes the old one, but a store whose key was replaced cannot read it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +28,8 @@ use super::locations::{Location, Locations};
 
 /// How long [`verify`] relies on a marker that it has read.
 const VERIFIED_FOR: Duration = Duration::from_secs(60);
+/// How often [`verify`] encrypts the marker again. It cannot find out whether the keys have changed.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of listed objects among which a check searches for those of another cluster.
 const LISTED_OBJECTS_MAX: usize = 2_000;
 const PROBE_READS_MAX: usize = 16;
@@ -57,30 +59,36 @@ pub(crate) enum MarkerError {
     NotShared(String),
 }
 
-/// A marker that [`verify`] has read or written.
+/// A marker that [`verify`] has read.
 #[derive(Clone, Debug)]
 pub(super) struct VerifiedMarker {
     stored: Bytes,
     until: Instant,
+    renew_at: Instant,
 }
 
 /// Checks that `location` has this cluster's marker, and that the current keys decrypt it. Makes no request for a minute after a
 /// success. A missing marker or key becomes the location's [failure](Location::failure).
 pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
-    let cached = location.verified.locked().clone().filter(|marker| Instant::now() < marker.until);
+    let cached = location.verified.locked().clone();
     // The key file may have been replaced since.
-    if cached.is_some_and(|marker| decode(locations, &marker.stored, "the marker").is_ok()) {
+    let is_valid = |marker: &VerifiedMarker| {
+        Instant::now() < marker.until && decode(locations, &marker.stored, "the marker").is_ok()
+    };
+    if cached.as_ref().is_some_and(is_valid) {
         return Ok(());
     }
-    let mut stored = read_marker(locations, location).await?;
-    // Keys that have just decrypted the marker are the only ones that may replace it.
-    let renewed = encode(locations)?;
-    if decode(locations, &stored, "the marker").is_ok()
-        && location.put(marker_path(locations), vec![renewed.clone()]).await.is_ok()
-    {
-        stored = renewed;
+    let (stored, now) = (read_marker(locations, location).await?, Instant::now());
+    let mut renew_at = cached.map_or(now, |marker| marker.renew_at);
+    if renew_at <= now {
+        let renewed = encode(locations)?;
+        // Only keys that decrypt the marker may replace it. They can have changed since the read.
+        decode(locations, &stored, "the marker")?;
+        if location.put(marker_path(locations), vec![renewed]).await.is_ok() {
+            renew_at = now + RENEWAL_INTERVAL;
+        }
     }
-    *location.verified.locked() = Some(VerifiedMarker { stored, until: Instant::now() + VERIFIED_FOR });
+    *location.verified.locked() = Some(VerifiedMarker { stored, until: now + VERIFIED_FOR, renew_at });
     Ok(())
 }
 

@@ -71,11 +71,11 @@ async fn push(cluster: &Cluster, payload: &str) {
         .await;
 }
 
-/// Pushes a message, and waits until nyc knows that it is archived.
+/// Pushes a message, and waits until the first datacenter knows that it is archived.
 async fn push_and_archive(cluster: &Cluster, payload: &str) {
+    let first = cluster.map().datacenters[0].name.clone();
     let objects = || {
-        let stores =
-            cluster.names_where(|node| node.role == Role::MessageStore && node.datacenter.0 == "nyc");
+        let stores = cluster.names_where(|node| node.role == Role::MessageStore && node.datacenter == first);
         stores.iter().filter_map(|store| Some(cluster.status(store)?.archive?.objects)).max().unwrap_or(0)
     };
     let before = objects();
@@ -190,16 +190,15 @@ fn first_map_archives_nothing_unless_all_stores_share_its_locations() {
 #[test]
 fn marker_follows_a_key_rotation_but_not_a_replaced_key() {
     Simulation::check(2, async |world| {
-        let (cluster, odd_keys) = start_archiving(&world, small(MapBuilder::three_datacenters(), 2)).await;
+        let (cluster, odd_keys) =
+            start_archiving(&world, small(MapBuilder::with_datacenters(&["sea"]), 2)).await;
         assert_eq!(cluster.map().version, 1, "the first locations need no operator and no new map");
         let set_keys = |names: &[&str]| [cluster.objects().keys(), &odd_keys].map(|keys| keys.set(names));
         let path = format!("{}/marker", cluster.map().cluster);
-        let sizes = || URLS.map(|(_, url)| cluster.objects().location(url).get(&path).unwrap().len());
-        let before = sizes();
+        let size = || cluster.objects().of("sea").get(&path).unwrap().len();
+        let before = size();
         set_keys(&["first", "second"]);
-        let are_renewed =
-            async || sizes().iter().zip(before).all(|(now, before)| *now > before).then_some(());
-        eventually(LONG, "markers for two keys", are_renewed).await;
+        eventually(4 * LONG, "a marker for two keys", async || (size() > before).then_some(())).await;
         set_keys(&["second"]);
         push_and_archive(&cluster, "two").await;
 
