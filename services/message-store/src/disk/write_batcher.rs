@@ -373,12 +373,7 @@ impl WriteBatcher {
             RowWrite::CommitTime { topic, id, ms } => {
                 journal.put(batch, keys::TIMES, &keys::id_fields(topic, id), &keys::time_value(ms));
             }
-            RowWrite::Trim(id) => {
-                if let Some(topic) = catalog.topic(id) {
-                    let value = keys::pair_value(topic.earliest().0, topic.purged_below.0);
-                    batch.put(keys::TRIMS, keys::topic_key(id), value);
-                }
-            }
+            RowWrite::Trim(id) => put_trim(batch, catalog, id),
             RowWrite::Discarded { log, seq, discarded } => {
                 batch.put(keys::DISCARDED, keys::record_key(log, seq), keys::discarded_value(&discarded));
             }
@@ -398,11 +393,8 @@ impl WriteBatcher {
                 }
             }
             RowWrite::IncarnationsEnded { group, node, counter } => {
-                batch.put(
-                    keys::META,
-                    keys::incarnations_ended_key(group, node),
-                    counter.to_be_bytes().to_vec(),
-                );
+                let key = keys::incarnations_ended_key(group, node);
+                batch.put(keys::META, key, counter.to_be_bytes().to_vec());
             }
             RowWrite::EventIndex { group, index } => {
                 batch.put(keys::META, keys::event_index_key(group), index.to_be_bytes().to_vec());
@@ -560,6 +552,11 @@ fn put_log(batch: &mut Batch, catalog: &Catalog, log_no: LogNo) {
         // The index now describes these records, so their runs are no longer needed.
         batch.delete_range(keys::RUNS, keys::log_start_key(log_no), keys::log_end_key(log_no));
     }
+}
+
+fn put_trim(batch: &mut Batch, catalog: &Catalog, id: TopicId) {
+    let Some(topic) = catalog.topic(id) else { return };
+    batch.put(keys::TRIMS, keys::topic_key(id), keys::pair_value(topic.earliest().0, topic.purged_below.0));
 }
 
 fn put_archive(batch: &mut Batch, topic: TopicId, row: ArchiveRow) {

@@ -12,7 +12,7 @@ const BODY_BYTES: usize = 1_000;
 
 /// Returns the options of a topic whose messages are archived at once.
 fn archived_at_once() -> TopicOptions {
-    let local_retention_age = Some(Duration::from_secs(1));
+    let local_retention_age = Some(Duration::from_secs(1).try_into().unwrap());
     TopicOptions { local_retention_age, ..TopicOptions::default() }
 }
 
