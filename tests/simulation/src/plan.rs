@@ -281,7 +281,7 @@ impl Plan {
         let moves_leader = can_move && random.fork("leader").one_in(MOVES_LEADER_ONE_IN);
         let plan = if moves_leader { plan.with_uneven_load() } else { plan };
         let archives =
-            profile == Profile::Archive || (uses_features && random.fork("archives").one_in(ARCHIVE_ONE_IN));
+            profile == Profile::Archive || (uses_features && random.fork("uses archive").one_in(ARCHIVE_ONE_IN));
         let archiving = archives.then(|| Archiving::new(&random.fork("archiving")));
         Self {
             uses_features,
