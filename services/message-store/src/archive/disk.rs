@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_ports::{DiskFill, FreeSpace, Storage};
+use trunkline_types::archive::ArchiveLocation;
 
 use crate::options::ArchiveOptions;
 
@@ -31,6 +32,11 @@ impl DiskSpace {
         let limit = u128::from(self.fill.capacity_bytes) * u128::from(options.disk_fill_percent) / 100;
         self.free_bytes == 0 || u128::from(self.fill.used_bytes) > limit
     }
+}
+
+/// Returns whether objects go to the stores' own disk. An early upload would then only add a copy to a disk that is short.
+pub(super) fn shares_the_disk<'a>(mut locations: impl Iterator<Item = &'a ArchiveLocation>) -> bool {
+    locations.any(ArchiveLocation::is_relative)
 }
 
 /// The recent use of a disk.
@@ -73,6 +79,12 @@ mod tests {
         assert!(!DiskSpace::of(&unknown).is_short(&options));
         unknown.set_has_room(false);
         assert!(DiskSpace::of(&unknown).is_short(&options));
+    }
+
+    #[test]
+    fn only_a_relative_directory_shares_the_disk() {
+        let shares = |url| shares_the_disk([ArchiveLocation::new("s3://a"), ArchiveLocation::new(url)].iter());
+        assert_eq!(["./archive", "../archive", "/mnt/a", "file:///a"].map(shares), [true, true, false, false]);
     }
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{MessageId, MutexExt as _, TopicId};
 
 use crate::archive::context::ArchiveContext;
-use crate::archive::disk::DiskSpace;
+use crate::archive::disk::{DiskSpace, shares_the_disk};
 use crate::archive::error::UploadError;
 use crate::archive::group::{self, Upload};
 use crate::archive::limits::NEW_OBJECTS_MAX;
@@ -79,11 +79,12 @@ impl Uploader {
         self.turns.locked().set_conditions(self.short_disk().is_some(), scan_time);
     }
 
-    /// Returns the state of the disk, if it is short.
+    /// Returns the state of the disk, if it is short and archiving can relieve it.
     pub(super) fn short_disk(&self) -> Option<ShortDisk> {
         let (rpc, options) = (&self.context.rpc, &self.context.options);
         let space = Some(DiskSpace::of(&*rpc.storage)).filter(|space| space.is_short(options))?;
-        let workers = u64::from(rpc.ctx.map().store_worker_count());
+        let map = Some(rpc.ctx.map()).filter(|map| !shares_the_disk(map.archive.values()))?;
+        let workers = u64::from(map.store_worker_count());
         Some(ShortDisk {
             free_bytes: space.free_bytes,
             partitions: self.partitions.load(Ordering::Relaxed) * workers,
@@ -194,7 +195,7 @@ impl Uploader {
                 }
                 Ok(answer) => {
                     upload.objects.retain(|object| object.end > answer.from);
-                    if upload.objects.is_empty() || ctx.map().cutover > upload.map_version {
+                    if upload.objects.is_empty() || ctx.map().version > upload.map_version {
                         return Err(UploadError::Overtaken);
                     }
                     failure = UploadError::Refused;
