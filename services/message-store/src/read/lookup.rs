@@ -48,7 +48,8 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
             return ReadLookup::Compacted { response, compaction };
         }
     }
-    if first_id < end && (first_id < topic.earliest() || topic.is_archived(first_id)) {
+    // An ID between the archive and the own log is in an object whose row is missing.
+    if topic.archive().is_some_and(|archive| first_id < end.min(archive.state().below.max(topic.earliest()))) {
         return ReadLookup::Archived { response, objects: archived::messages::look_up(topic, first_id) };
     }
     if !request.uncommitted && first_id < end.min(topic.transactions.aborted_below) {

@@ -364,7 +364,10 @@ async fn requests_outlive_the_reads_that_start_them() {
         assert!(tag < 30, "the reader makes no progress");
         reader.request(tag, topic, 1, false).await;
         match timeout(SECOND / 10, reader.next_result()).await {
-            Ok((_, read)) => break assert!(read.unwrap().count() > 0),
+            Ok((_, read)) => {
+                assert!(read.unwrap().count() > 0);
+                break;
+            }
             Err(_) => reader.cancel(tag).await,
         }
     }
