@@ -165,6 +165,17 @@ fn describe(warning: &Warning, responses: &Responses) -> String {
     }
 }
 
+/// Returns the URLs of the archive locations that the cluster no longer uses once it has carried out `proposal`.
+fn dropped_locations<'a>(map: &'a ClusterMap, proposal: &Proposal) -> Vec<&'a str> {
+    let next = &proposal.next;
+    if proposal.started_change().is_none() {
+        return map.dropped_locations(next);
+    }
+    let filled = next.finish_filling(&Vec::from_iter(next.locations_delaying_change()));
+    let last = std::iter::successors(Some(filled), ClusterMap::advance).last();
+    last.map_or_else(Vec::new, |last| map.dropped_locations(&last))
+}
+
 fn encode_plan(map: &ClusterMap, proposal: &Proposal, responses: &Responses, rate_limit: u64) -> ChangePlan {
     let (Proposal { next, plan }, immediate) = (proposal, proposal.started_change().is_none());
     let remains = |node: &Node| {
@@ -180,8 +191,7 @@ fn encode_plan(map: &ClusterMap, proposal: &Proposal, responses: &Responses, rat
     });
     let mut warnings: Vec<String> =
         plan.warnings.iter().map(|warning| describe(warning, responses)).collect();
-    let last = std::iter::successors(next.advance().filter(|_| !immediate), ClusterMap::advance).last();
-    warnings.extend(map.dropped_locations(last.as_ref().unwrap_or(next)).into_iter().map(|url| {
+    warnings.extend(dropped_locations(map, proposal).into_iter().map(|url| {
         format!("the archive location {url} is no longer used afterwards; then delete its objects yourself")
     }));
     ChangePlan {
