@@ -18,6 +18,7 @@ mod admin_session;
 pub mod admin_token;
 mod apply;
 mod archive;
+pub mod archive_keys;
 mod args;
 mod backup;
 pub mod bench;

@@ -7,7 +7,7 @@ mod remote;
 mod tests;
 mod threads;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use trunkline_ports::objects::{ObjectError, ObjectStore, ObjectStores};
@@ -49,8 +49,8 @@ impl ObjectStores for ArchiveStores {
 /// Fails like [`Location::parse`], and for a relative directory that is probably a mistyped URL or path.
 pub fn check_archive_location(url: &str) -> Result<Location, InvalidLocation> {
     let location = Location::parse(url)?;
-    let is_directory = matches!(location, Location::Directory(_));
-    if is_directory && Path::new(url).is_relative() && url.contains([':', '~', '=', '?']) {
+    let is_relative = matches!(&location, Location::Directory(path) if path.is_relative());
+    if is_relative && url.contains([':', '~', '=', '?']) {
         let problem =
             "a relative directory must have no `:`, `~`, `=` or `?`; a URL starts with s3://, gs:// or az://";
         return Err(InvalidLocation(problem.to_owned()));
