@@ -128,7 +128,7 @@ impl OrderingGroups {
         let entry = Entry::CreateTopic {
             name: name.to_owned(),
             options: encode(options),
-            retention: retention(options),
+            retention: retention(options, &self.map),
         };
         self.commit(self.map.ordering_group(self.bucket_of(name)), &entry);
         self.find(name).unwrap()
@@ -142,7 +142,8 @@ impl OrderingGroups {
 
     /// Replaces all options of a topic.
     pub(crate) fn configure(&self, topic: TopicId, options: &TopicOptions) {
-        let (config_index, retention) = (self.topic(topic).unwrap().config_index, retention(options));
+        let (config_index, retention) =
+            (self.topic(topic).unwrap().config_index, retention(options, &self.map));
         let entry = Entry::ConfigureTopic { topic, config_index, options: encode(options), retention };
         self.commit(self.group_of(topic), &entry);
     }
@@ -265,12 +266,14 @@ fn encode(options: &TopicOptions) -> Vec<Vec<u8>> {
 }
 
 /// Returns a retention under which only [`OrderingGroups::trim`] and compactions remove messages.
-fn retention(options: &TopicOptions) -> Retention {
+fn retention(options: &TopicOptions, map: &ClusterMap) -> Retention {
     let policy = CompactionPolicy {
         tombstone_ms: options.tombstone_age().as_millis() as u64,
         lag_min_ms: 0,
         lag_max_ms: u64::MAX,
     };
     let bytes = if options.is_compacted() { options.retention_bytes } else { 0 };
-    Retention { age_ms: u64::MAX, bytes, compaction: Some(policy), ..Retention::default() }
+    // Tests may compact any topic, but a partition that may be compacted is never archived.
+    let compaction = (options.is_compacted() || map.archive.is_empty()).then_some(policy);
+    Retention { age_ms: u64::MAX, bytes, compaction, ..Retention::default() }
 }
