@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use trunkline_api::Message as _;
 use trunkline_api::v1::TopicRestore;
-use trunkline_ordering::group::Entry;
+use trunkline_ordering::group::{Entry, Retention};
 use trunkline_ports::DiskFill;
 use trunkline_testkit::objects::{Outage, Request};
 use trunkline_types::MessageId;
@@ -368,7 +368,8 @@ async fn corrupt_chunk_is_never_archived() {
     let cluster = start(one_store_each()).await;
     let topic = cluster.groups.create_with("t", &kept_local());
     let payload = [vec![1; 300], b"the damaged part".to_vec()].concat();
-    large::push(&cluster, NYC, &mut cluster.pusher(NYC).await, topic, &payload, AckLevel::Local).await;
+    let mut pusher = cluster.pusher(NYC).await;
+    let _upload = large::push(&cluster, NYC, &mut pusher, topic, &payload, AckLevel::Local).await;
     for store in STORES {
         eventually(LONG, "the payload", async || large::read(&cluster, store, topic, 1).await.ok()).await;
     }
@@ -391,7 +392,11 @@ async fn corrupt_chunk_is_never_archived() {
 async fn expiry_frees_the_disks_while_all_locations_hang() {
     let cluster = start(one_store_each()).await;
     let options = TopicOptions { retention_bytes: 200_000, ..archived_at_once() };
-    let topic = cluster.groups.create_with("t", &options);
+    let retention = Retention { age_ms: u64::MAX, bytes: options.retention_bytes, ..Retention::default() };
+    let entry =
+        Entry::CreateTopic { name: "t".to_owned(), options: vec![options.encode_to_vec()], retention };
+    cluster.groups.commit(cluster.map.ordering_group(cluster.groups.bucket_of("t")), &entry);
+    let topic = cluster.groups.find("t").unwrap();
     push(&cluster, topic, 0..10).await;
     archived(&cluster, topic, 10).await;
     DATACENTERS.iter().for_each(|datacenter| cluster.objects().of(datacenter).set_outage(Some(Outage::Hang)));
@@ -475,7 +480,7 @@ async fn objects_keep_aborts_holds_and_times_and_end_before_an_open_transaction(
     a.push(&cluster, &["a4"]).await;
     sleep(SECOND * 3).await;
     b.abort(&cluster);
-    a.commit(&cluster);
+    a.commit_with_time(&cluster);
     a.push(&cluster, &["a5"]).await;
     let before = times(&cluster, topic, 1..5).await;
     assert!(before[0].1.is_some() && before[0].0 < before[3].0, "{before:?}");

@@ -59,6 +59,14 @@ impl Producer {
         self.abort(cluster);
     }
 
+    /// Like [`Self::commit`], and records until when the transaction has held back readers.
+    pub(crate) fn commit_with_time(&mut self, cluster: &Cluster) {
+        self.state.committed = self.state.number;
+        self.state.number.0 += 1 << 16;
+        let entry = Entry::AdvanceTransactionAt { advance: self.state.clone(), commit_ms: cluster.now_ms() };
+        cluster.groups.commit(cluster.groups.group_of(self.topic), &entry);
+    }
+
     pub(crate) fn abort(&mut self, cluster: &Cluster) {
         self.state.number.0 += 1 << 16;
         cluster
