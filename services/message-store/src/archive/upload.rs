@@ -243,16 +243,12 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Fails if `object` can no longer be committed, or no longer needs the same locations.
+    /// Fails if `object` can no longer be committed. The leader accepts only an upload under its own map.
     async fn check_needed(&self, object: &ArchivedObject) -> Result<(), UploadError> {
-        let (rpc, map) = (&self.context.rpc, self.context.rpc.ctx.map());
+        let rpc = &self.context.rpc;
         let partition = partitions::get(rpc, self.topic).await?;
-        let required = rpc.locations.for_writing(&map);
-        let has_same_locations =
-            required.iter().map(|new| &new.url).eq(self.locations.iter().map(|old| &old.url));
-        let is_current = partition.next_serial <= self.serial && map.cutover <= self.map_version;
-        let is_needed = is_current && has_same_locations && partition.ids.start < object.end;
-        if is_needed { Ok(()) } else { Err(UploadError::Overtaken) }
+        let is_current = partition.next_serial <= self.serial && rpc.ctx.map().version == self.map_version;
+        if is_current && partition.ids.start < object.end { Ok(()) } else { Err(UploadError::Overtaken) }
     }
 }
 

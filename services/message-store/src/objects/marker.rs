@@ -80,7 +80,8 @@ pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result
     }
     let (stored, now) = (read_marker(locations, location).await?, Instant::now());
     let mut renew_at = cached.map_or(now, |marker| marker.renew_at);
-    if renew_at <= now {
+    // Only a write ends the failure of writes, and this store may have nothing else to write.
+    if renew_at <= now || location.failure().is_some() {
         let renewed = encode(locations)?;
         // Only keys that decrypt the marker may replace it. They can have changed since the read.
         decode(locations, &stored, "the marker")?;
