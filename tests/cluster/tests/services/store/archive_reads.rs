@@ -324,8 +324,14 @@ async fn disk_reads_and_seeks_that_an_upload_overtakes_continue_in_the_archive()
             assert!(read.first_id == 1 && read.count() > 0);
         }
     };
-    let ((), found) = join(reads, cluster.find_time(NYC, topic, time_ms, 3)).await;
-    assert_eq!(found, (first_at, time_ms));
+    let envelope = Some(cluster.envelope());
+    let request = StoreFindTimeRequest { envelope, topic_id: topic.0, at_ms: time_ms, id: 3, rows_until: 0 };
+    let seek = async || {
+        let found = cluster.call(NYC, FIND_TIME, &request).await;
+        found.inspect_err(|error| assert!(is_archive_loading(error), "{error:?}")).ok()
+    };
+    let ((), found) = join(reads, eventually(LONG, "the seek", seek)).await;
+    assert_eq!((found.first_id, found.commit_time_ms), (first_at, time_ms));
     assert!(cluster.stat(NYC, "archive_read_bytes") > 0.0, "no read was overtaken");
 }
 
@@ -460,12 +466,12 @@ async fn scans_of_old_backlogs_repeat_no_request_and_do_not_wait_for_a_slow_loca
         topics.iter().filter(|found| found.commit_time_ms == 0).count()
     };
     eventually(LONG, "all commit times", async || (scan(1..401).await == 0).then_some(())).await;
-    let gets = location.traffic().gets;
+    let gets = cluster.stat(NYC, "archive_gets");
     for _ in 0..3 {
         sleep(2 * LONG).await;
         assert_eq!(scan(1..401).await, 0);
     }
-    assert_eq!(location.traffic().gets, gets, "the blocks do not fit in the cache, but their times do");
+    assert_eq!(cluster.stat(NYC, "archive_gets"), gets, "the times fit in memory, unlike their blocks");
 
     location.set_outage_of(Request::Get, Some(Outage::Hang));
     let started = Instant::now();
