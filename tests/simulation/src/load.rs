@@ -37,7 +37,7 @@ use trunkline_wire::convert::timestamp;
 
 use self::access::AccessLoad;
 use crate::cluster::Cluster;
-use crate::oracle::{MessageNumber, Oracle, PushOutcome, TimeRead};
+use crate::oracle::{MessageNumber, Oracle, PushOutcome, ResolvedReceipt, TimeRead};
 use crate::plan::Plan;
 use crate::simulation::World;
 
@@ -292,7 +292,11 @@ impl Load {
                 shared.clients[datacenter][datacenter].call(push_service::GET_RECEIPT, request).await
                 && response.state() != ReceiptState::Unspecified
             {
-                shared.oracle.record_receipt(*message, response.state(), response.message_id, datacenter);
+                let topic = shared.oracle.with(|record| record.push(*message).map_or(0, |push| push.topic));
+                let archived_below = shared.oracle.archived_below(&shared.plan.topic(topic));
+                let (state, id) = (response.state(), response.message_id);
+                let receipt = ResolvedReceipt { message: *message, state, id, datacenter, archived_below };
+                shared.oracle.with(|record| record.receipts.push(receipt));
             }
         }
     }

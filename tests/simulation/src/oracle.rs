@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, reason_of};
-use trunkline_api::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
+use trunkline_api::v1::{AckLevel, PushResult, ReceivedMessage};
 use trunkline_placement::{BucketRole, holders};
 use trunkline_types::{Bucket, ClusterMap, MutexExt as _, ProducerSeq, Role};
 
@@ -238,9 +238,11 @@ impl Oracle {
         }
     }
 
-    /// Records the result of resolving a message's receipt in the datacenter with index `at`.
-    pub fn record_receipt(&self, message: MessageNumber, state: ReceiptState, id: u64, at: usize) {
-        self.record.locked().receipts.push(ResolvedReceipt { message, state, id, datacenter: at });
+    /// Returns the ID after the last one that `topic` has archived so far, or 0 if there is none.
+    pub fn archived_below(&self, topic: &str) -> u64 {
+        let below =
+            |archive: &Archive| archive.committed(|committed| Some(committed.find(topic)?.1.state.below.0));
+        self.archive.as_ref().and_then(below).unwrap_or(0)
     }
 
     /// Returns the observer of the stores' disks.

@@ -280,8 +280,8 @@ impl Plan {
         let can_move = uses_features && plan.topology.datacenters.len() == 3;
         let moves_leader = can_move && random.fork("leader").one_in(MOVES_LEADER_ONE_IN);
         let plan = if moves_leader { plan.with_uneven_load() } else { plan };
-        let archives =
-            profile == Profile::Archive || (uses_features && random.fork("uses archive").one_in(ARCHIVE_ONE_IN));
+        let archives = profile == Profile::Archive
+            || (uses_features && random.fork("uses archive").one_in(ARCHIVE_ONE_IN));
         let archiving = archives.then(|| Archiving::new(&random.fork("archiving")));
         Self {
             uses_features,

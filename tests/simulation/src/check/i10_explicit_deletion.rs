@@ -30,7 +30,8 @@ pub(super) fn check(record: &RunRecord) -> Findings {
                 receipt.message, receipt.state
             ));
         }
-        let has_other_id = ids.get(&receipt.message).is_some_and(|ids| !ids.contains(&receipt.id));
+        let has_other_id =
+            ids.get(&receipt.message).is_some_and(|ids| !ids.iter().any(|id| receipt.matches(*id)));
         if receipt.state == ReceiptState::Ordered && has_other_id {
             findings.push(format!(
                 "{} has ID {} in {datacenter}, but a different ID elsewhere",
@@ -63,11 +64,18 @@ mod tests {
         let message = local_push(&mut record, 0, 1);
         observe_id(&mut record, 1, message);
         record.final_copies.insert(message, copies(&[(0, 0), (1, 1), (2, 0)]));
-        let ordered = ResolvedReceipt { message, state: ReceiptState::Ordered, id: 1, datacenter: 2 };
-        record.receipts.push(ordered);
+        let ordered = ResolvedReceipt {
+            message,
+            state: ReceiptState::Ordered,
+            id: 1,
+            datacenter: 2,
+            archived_below: 0,
+        };
+        record.receipts.extend([ordered, ResolvedReceipt { id: 0, archived_below: 2, ..ordered }]);
         assert_eq!(check(&record), Findings::new());
         record.receipts.push(ResolvedReceipt { state: ReceiptState::NeverStored, ..ordered });
         record.receipts.push(ResolvedReceipt { id: 2, ..ordered });
+        record.receipts.push(ResolvedReceipt { id: 0, archived_below: 1, ..ordered });
         record.final_copies.insert(message, copies(&[(0, 0), (1, 1)]));
         record.expired.push("[1, 2) of topic 0".to_owned());
         assert_eq!(
@@ -76,6 +84,7 @@ mod tests {
                 "expired: [1, 2) of topic 0",
                 "#0 was acknowledged, but its receipt in sea is NeverStored",
                 "#0 has ID 2 in sea, but a different ID elsewhere",
+                "#0 has ID 0 in sea, but a different ID elsewhere",
                 "topic 0 ID 1 is on disk in 2 datacenter(s) at the end"
             ]
         );

@@ -1,6 +1,6 @@
 //! I6: at most one message per (topic, producer, sequence) gets an ID, regardless of the datacenter it was
 //! pushed through. A push that is reported as a duplicate is given the ID of that message. A retry of a message that
-//! retention has removed is still a duplicate, but may be given no ID.
+//! retention has removed, or that is archived, is still a duplicate, but may be given no ID.
 
 use trunkline_api::v1::ReceiptState;
 
@@ -8,9 +8,9 @@ use super::Findings;
 use crate::oracle::{MessageNumber, PushOutcome, RunRecord, TopicMessageId};
 
 pub(super) fn check(record: &RunRecord) -> Findings {
-    let ids = record.ids();
+    let (ids, by_key) = (record.ids(), record.by_dedup_key());
     let mut findings = record.ephemeral.retry_findings();
-    for ((topic, producer_seq), messages) in record.by_dedup_key() {
+    for ((topic, producer_seq), messages) in &by_key {
         let with_id: Vec<_> =
             messages.iter().filter_map(|message| Some((message, ids.get(message)?))).collect();
         if with_id.len() > 1 {
@@ -34,7 +34,16 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     }
     for receipt in record.receipts.iter().filter(|receipt| receipt.state == ReceiptState::Duplicate) {
         let datacenter = &record.deployment.names[receipt.datacenter];
-        findings.extend(check_original(record, receipt.message, receipt.id, datacenter));
+        let key = record.push(receipt.message).and_then(|push| Some((push.topic, push.producer_seq?)));
+        let same_key = key.and_then(|key| by_key.get(&key)).into_iter().flatten();
+        let original =
+            same_key.filter_map(|message| ids.get(message)).flatten().find(|id| receipt.matches(**id));
+        findings.extend(check_original(
+            record,
+            receipt.message,
+            *original.unwrap_or(&receipt.id),
+            datacenter,
+        ));
     }
     findings
 }
@@ -87,8 +96,13 @@ mod tests {
         *duplicate = true;
         [first, again].into_iter().for_each(|message| set_sequence(&mut record, message, 5));
         observe_id(&mut record, 1, first);
-        let receipt =
-            ResolvedReceipt { message: again, state: ReceiptState::Duplicate, id: 1, datacenter: 2 };
+        let receipt = ResolvedReceipt {
+            message: again,
+            state: ReceiptState::Duplicate,
+            id: 1,
+            datacenter: 2,
+            archived_below: 0,
+        };
         record.receipts.push(receipt);
         assert_eq!(check(&record), Findings::new());
         record

@@ -121,7 +121,14 @@ pub(super) async fn retry(shared: Arc<LoadContext>) {
         let level = if random.one_in(3) { AckLevel::Everywhere } else { AckLevel::Ordered };
         if let Some(result) = push_with_key(&shared, index(&random, shared.clients.len()), key, level).await {
             let age = shared.oracle.now().saturating_sub(sent);
-            let retry = EphemeralRetry { original, age, duplicate: result.duplicate, id: result.message_id };
+            let is_archived = original < shared.oracle.archived_below(SHORT_RETENTION_TOPIC);
+            let retry = EphemeralRetry {
+                original,
+                age,
+                duplicate: result.duplicate,
+                id: result.message_id,
+                is_archived,
+            };
             shared.oracle.with(|record| record.ephemeral.retries.push(retry));
         }
     }

@@ -37,6 +37,8 @@ pub struct EphemeralRetry {
     pub duplicate: bool,
     /// The reported message ID, or 0 if there was none.
     pub id: u64,
+    /// Whether the original had been archived.
+    pub is_archived: bool,
 }
 
 /// The observations of the two topics whose messages disappear.
@@ -125,12 +127,12 @@ impl EphemeralTopics {
     }
 
     /// Returns the violations of I6 among the retries. A retry is a duplicate, even after the original has expired. It
-    /// reports the original's ID, which it may omit only after the retention has passed.
+    /// reports the original's ID, which it may omit only after the retention has passed, or once the original is archived.
     pub fn retry_findings(&self) -> Vec<String> {
-        let finding = |&EphemeralRetry { original, age, duplicate, id }: &EphemeralRetry| {
+        let finding = |&EphemeralRetry { original, age, duplicate, id, is_archived }: &EphemeralRetry| {
             let problem = if !duplicate {
                 format!("was stored again as ID {id}")
-            } else if id == 0 && age + EXPIRY_TOLERANCE < self.retention {
+            } else if id == 0 && !is_archived && age + EXPIRY_TOLERANCE < self.retention {
                 "reported no ID before the retention had passed".to_owned()
             } else if id != 0 && id != original {
                 format!("was reported as a duplicate of ID {id}")
@@ -208,14 +210,15 @@ mod tests {
     #[test]
     fn detects_wrong_results_of_retries() {
         let mut topics = topics();
-        for (age, duplicate, id, violations) in [
-            (1_000, true, 7, 0),
-            (9_000, true, 0, 0),
-            (1_000, true, 0, 1),
-            (9_000, true, 8, 1),
-            (9_000, false, 8, 1),
+        for (age, duplicate, id, is_archived, violations) in [
+            (1_000, true, 7, false, 0),
+            (9_000, true, 0, false, 0),
+            (1_000, true, 0, true, 0),
+            (1_000, true, 0, false, 1),
+            (9_000, true, 8, true, 1),
+            (9_000, false, 8, true, 1),
         ] {
-            topics.retries = vec![EphemeralRetry { original: 7, age: ms(age), duplicate, id }];
+            topics.retries = vec![EphemeralRetry { original: 7, age: ms(age), duplicate, id, is_archived }];
             assert_eq!(topics.retry_findings().len(), violations, "{:?}", topics.retries);
         }
     }

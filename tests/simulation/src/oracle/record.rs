@@ -304,6 +304,15 @@ pub struct ResolvedReceipt {
     pub id: u64,
     /// Index of the datacenter that served the call.
     pub datacenter: usize,
+    /// The topic's IDs below this one were archived when the call returned.
+    pub archived_below: u64,
+}
+
+impl ResolvedReceipt {
+    /// Returns whether the response may stand for `id`. The cluster forgets the IDs of archived messages.
+    pub fn matches(&self, id: u64) -> bool {
+        self.id == id || (self.id == 0 && id < self.archived_below)
+    }
 }
 
 /// The result of waiting for all messages to be ordered and delivered.

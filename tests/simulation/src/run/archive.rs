@@ -52,9 +52,7 @@ impl Run {
 
     /// Returns whether a regular topic has archived IDs that no client has seen, so that their messages are unknown.
     pub(super) fn has_unseen_archived_ids(&self, record: &RunRecord, topic: usize) -> bool {
-        let Some(archive) = self.oracle.archive() else { return false };
-        let name = self.plan.topic(topic);
-        let below = archive.committed(|committed| Some(committed.find(&name)?.1.state.below.0)).unwrap_or(0);
+        let below = self.oracle.archived_below(&self.plan.topic(topic));
         let seen = record.sightings.keys().filter(|seen| seen.topic == topic && seen.id < below).count();
         seen as u64 + 1 < below
     }
