@@ -111,23 +111,24 @@ impl Redrives {
     }
 }
 
-/// Redrives the dead letters of `consumer` that are listed as not redriven.
+/// Redrives the dead letters of `consumer` that are listed as not redriven. A page of archived ones can be short.
 async fn redrive_waiting(client: &Client, consumer: &str) -> Result<(), Status> {
     let (topic, consumer) = (TOPIC.to_owned(), consumer.to_owned());
-    let list = ListDeadLettersRequest { topic, consumer, ..ListDeadLettersRequest::default() };
-    let page = client.call_with_timeout(CALL_TIMEOUT, pop_service::LIST_DEAD_LETTERS, &list).await?;
-    let waiting = page.dead_letters.into_iter().filter(|dead_letter| !dead_letter.redriven);
-    let ids: Vec<u64> = waiting.filter_map(|dead_letter| Some(dead_letter.message?.message_id)).collect();
-    if !ids.is_empty() {
-        let request = RedriveDeadLettersRequest {
-            topic: list.topic,
-            consumer: list.consumer,
-            ids,
-            ..Default::default()
-        };
-        client.call_with_timeout(CALL_TIMEOUT, pop_service::REDRIVE_DEAD_LETTERS, &request).await?;
+    let mut list = ListDeadLettersRequest { topic, consumer, ..ListDeadLettersRequest::default() };
+    loop {
+        let page = client.call_with_timeout(CALL_TIMEOUT, pop_service::LIST_DEAD_LETTERS, &list).await?;
+        let waiting = page.dead_letters.into_iter().filter(|dead_letter| !dead_letter.redriven);
+        let ids: Vec<u64> = waiting.filter_map(|dead_letter| Some(dead_letter.message?.message_id)).collect();
+        if !ids.is_empty() {
+            let (topic, consumer) = (list.topic.clone(), list.consumer.clone());
+            let request = RedriveDeadLettersRequest { topic, consumer, ids, ..Default::default() };
+            client.call_with_timeout(CALL_TIMEOUT, pop_service::REDRIVE_DEAD_LETTERS, &request).await?;
+        }
+        if page.next_page_token.is_empty() {
+            return Ok(());
+        }
+        list.page_token = page.next_page_token;
     }
-    Ok(())
 }
 
 /// Checks one subscription against the contents of its topic and of the dead-letter topic.
