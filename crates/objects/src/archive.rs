@@ -16,7 +16,8 @@ use trunkline_types::DatacenterName;
 use self::directory::Directory;
 use self::remote::Remote;
 use crate::credentials::Credentials;
-use crate::location::{InvalidLocation, Location};
+use crate::error::InvalidLocation;
+use crate::location::Location;
 
 /// Opens object stores and directories. No thread or client exists until the first request.
 #[derive(Debug)]

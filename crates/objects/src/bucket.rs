@@ -12,7 +12,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, RetryConfig};
 use url::Url;
 
-use crate::location::InvalidLocation;
+use crate::error::InvalidLocation;
 use crate::variables::Variables;
 
 /// The library's timeout of one request. It must allow for 100 MB on a slow link. Callers detect a hanging request earlier.

@@ -18,7 +18,7 @@ use trunkline_tls::{File, FileError, Reloading};
 use trunkline_types::DatacenterName;
 
 use crate::bucket::{Bucket, Provider, check_variable};
-use crate::location::InvalidLocation;
+use crate::error::InvalidLocation;
 use crate::variables::Variables;
 
 /// The sources of a process's credentials. The file is reloaded when it changes.

@@ -6,6 +6,7 @@
 mod archive;
 mod bucket;
 mod credentials;
+mod error;
 pub mod files;
 mod key_file;
 mod keys;
@@ -15,7 +16,8 @@ mod variables;
 pub use archive::{ArchiveStores, check_archive_location};
 pub use bucket::Bucket;
 pub use credentials::Credentials;
+pub use error::InvalidLocation;
 pub use key_file::KeyFile;
 pub use keys::{AGE_PREFIX, InvalidKeys, Keys, generate_key};
-pub use location::{InvalidLocation, Location};
+pub use location::Location;
 pub use variables::Variables;

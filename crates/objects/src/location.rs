@@ -2,15 +2,10 @@
 
 use std::path::PathBuf;
 
-use thiserror::Error;
 use url::Url;
 
 use crate::bucket::{Bucket, Provider};
-
-/// The reason why a location cannot be opened. The text has no secret.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{0}")]
-pub struct InvalidLocation(pub(crate) String);
+use crate::error::InvalidLocation;
 
 /// A place for objects.
 #[derive(Clone, Debug)]

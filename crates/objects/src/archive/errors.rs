@@ -9,7 +9,7 @@ use object_store::Error;
 use object_store::client::HttpError;
 use trunkline_ports::objects::ObjectError;
 
-use crate::location::InvalidLocation;
+use crate::error::InvalidLocation;
 use crate::variables::Variables;
 
 /// The text that precedes the status and the body of a response. The library has no public type for them.
