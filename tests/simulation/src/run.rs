@@ -442,7 +442,10 @@ fn is_expected(error: &LogEvent, oracle: &Oracle) -> bool {
         error.fields.get("error").is_some_and(|cause| cause.ends_with("the process has crashed"));
     // A restored store may have the roles of an old map, under which it must keep a bucket (I10).
     let keeps_bucket = error.message.ends_with("it was never drained");
-    has_exited || (keeps_bucket && oracle.with(|record| record.was_restored(&error.node)))
+    // A store cannot distinguish a corrupt response from a corrupt object. It repeats the repair.
+    let seems_damaged = error.message == "an archived object cannot be repaired"
+        && oracle.archive().is_some_and(Archive::may_seem_damaged);
+    has_exited || seems_damaged || (keeps_bucket && oracle.with(|record| record.was_restored(&error.node)))
 }
 
 fn faults(record: &RunRecord) -> BTreeMap<FaultKind, u64> {

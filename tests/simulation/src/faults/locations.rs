@@ -107,6 +107,7 @@ impl LocationInjector {
                 location.set_latency(self.time_below(1_000));
                 location.lose_responses(3 + self.random.below(8));
                 location.corrupt_reads(3 + self.random.below(8));
+                self.archive.record_corrupt_responses(duration);
                 location.apply_puts_late(3 + self.random.below(8), self.time_below(LAG_MS_MAX));
                 location.set_listing_lag(self.time_below(LAG_MS_MAX));
             }

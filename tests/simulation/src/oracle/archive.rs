@@ -32,6 +32,8 @@ use crate::cluster::Cluster;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Allows for the duration of two passes, and for the map change that ends the move of a location.
 const PASS_SLACK: Duration = Duration::from_secs(5);
+/// The longest time from a response of one location until a read has tried the others too.
+const READ_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The observer of a cluster's archive. Cheap to clone.
 #[derive(Clone)]
@@ -49,6 +51,8 @@ struct State {
     changed_at: Option<Instant>,
     /// The copies that faults have hit, by URL. The value is the corrupt content, if that was the latest damage.
     damaged: BTreeMap<(String, ObjectName), Option<Bytes>>,
+    /// The end of the latest fault in which a location returns corrupt bytes of intact objects.
+    corrupts_responses_until: Option<Instant>,
     findings: Vec<String>,
 }
 
@@ -158,6 +162,16 @@ impl Archive {
     pub fn record_damage(&self, url: &str, name: ObjectName) {
         let content = self.content(url, name);
         self.state.locked().damaged.insert((url.to_owned(), name), content);
+    }
+
+    /// Records that a location corrupts some responses from now on, for `duration`.
+    pub fn record_corrupt_responses(&self, duration: Duration) {
+        self.state.locked().corrupts_responses_until = Some(Instant::now() + duration);
+    }
+
+    /// Returns whether a store may just have taken the only intact copy of an object for damaged.
+    pub fn may_seem_damaged(&self) -> bool {
+        self.state.locked().corrupts_responses_until.is_some_and(|until| until.elapsed() < READ_TIME_MAX)
     }
 
     /// Returns whether `url` has the object, or had it until a fault removed it.
