@@ -515,7 +515,13 @@ static CASES: &[Case] = &[
         Scenario::Script("delays"),
         0,
     ),
-    Case::new("archive", "1 GB per partition in SeaweedFS, 50 ms per request", Scenario::Script("archiving"), 0).unpublished(),
+    Case::new(
+        "archive",
+        "1 GB per partition in SeaweedFS, 50 ms per request",
+        Scenario::Script("archiving"),
+        0,
+    )
+    .unpublished(),
     Case::new("large-store", "two stores with 20 GB each", Scenario::Script("large_store"), 0).unpublished(),
     Case::new("kafka-groups", "Java's consumers, no WAN delay", Scenario::Groups, 0).repeated().unpublished(),
 ];

@@ -98,7 +98,11 @@ struct KeyFile {
 
 impl KeyFile {
     fn open(&self, location: &str, further_recipients: &[String]) -> Result<Location, Error> {
-        let keys = self.key_file.as_deref().map(|file| trunkline_backup::read_keys(file, further_recipients)).transpose()?;
+        let keys = self
+            .key_file
+            .as_deref()
+            .map(|file| trunkline_backup::read_keys(file, further_recipients))
+            .transpose()?;
         Ok(Location::open(location)?.with_keys(keys))
     }
 }

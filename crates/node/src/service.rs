@@ -60,7 +60,8 @@ pub(crate) async fn start(
         }
         Role::MessageStore => {
             let (storage, options) = (storage.ok_or(NO_STORAGE)?, options.message_store);
-            trunkline_message_store::start(ctx.clone(), storage, archive, options, shutdown, &mut metrics).await?
+            trunkline_message_store::start(ctx.clone(), storage, archive, options, shutdown, &mut metrics)
+                .await?
         }
         Role::SubscriptionPosition => {
             let Voter { consensus, routes, logs } =

@@ -30,6 +30,7 @@ mod catalog;
 mod conditional;
 mod dependencies;
 mod effects;
+mod index_rows;
 mod inputs;
 mod log;
 mod pending_payloads;
@@ -55,6 +56,7 @@ pub use dependencies::{DependencyPlanner, Writer};
 pub use effects::{
     BucketState, CatalogEffect, Discarded, LogProgress, RowWrite, StagedChange, StoreProgress,
 };
+pub use index_rows::{Hold, IndexRun};
 pub use inputs::{CopiedIndex, CopiedLog, CopiedTopic, EntryEvents, InconsistentEvent};
 pub use log::{AcceptResult, LogNo, LogState};
 pub use pending_payloads::{PendingPayloads, QuotaKey};
@@ -64,5 +66,5 @@ pub use release::{ReleaseFailover, RoundBuilder};
 pub use reports::{Reporter, TopicProgressReporter};
 pub use rollover::LogRollover;
 pub use sizes::{SizeChunk, SizeTracker};
-pub use topic::{Hold, IndexRun, TopicIndex, TransactionBounds};
+pub use topic::{TopicIndex, TransactionBounds};
 pub use unknown::UnknownTopics;

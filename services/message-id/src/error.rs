@@ -200,7 +200,9 @@ pub(crate) enum MapError {
     /// The current map does not allow the change, for this reason.
     #[error("{0}")]
     NotAllowed(String),
-    #[error("the access policy has changed concurrently: its version is {actual}, not {expected}; read it again")]
+    #[error(
+        "the access policy has changed concurrently: its version is {actual}, not {expected}; read it again"
+    )]
     PolicyChanged { actual: u64, expected: u64 },
     /// A node or group is in a state that prevents the change, but that may pass.
     #[error("{0}")]
@@ -225,7 +227,9 @@ impl From<MapError> for Status {
                 stale(error.to_string())
             }
             MapError::NotAllowed(message) => status::failed_precondition(reason::REFUSED, message),
-            MapError::PolicyChanged { .. } => status::failed_precondition(reason::POLICY_CHANGED, error.to_string()),
+            MapError::PolicyChanged { .. } => {
+                status::failed_precondition(reason::POLICY_CHANGED, error.to_string())
+            }
             MapError::NotReady(message) => {
                 status::not_stored(&status::unavailable(reason::UNREACHABLE, message))
             }

@@ -53,7 +53,7 @@ pub(crate) fn start(
     registry: &mut Registry,
 ) -> Arc<ArchiveStatus> {
     let context = Arc::new(ArchiveContext::new(rpc, options, limits, registry));
-    uploader::start(&context);
+    context.rpc.ctx.process.spawn("store-archive-scan", scan::run(uploader::start(&context)));
     // The workers share the disk and the locations.
     if context.rpc.handle.worker == 0 {
         context.rpc.ctx.process.spawn("store-archive-monitor", monitor::run(context.clone()));

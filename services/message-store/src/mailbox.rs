@@ -18,8 +18,8 @@ use trunkline_types::{MutexExt as _, NodeId};
 
 use crate::error::WorkerStopped;
 use crate::mailbox::input::{
-    AppendInput, ArchiveInput, CatchUpInput, ChangeInput, DescribeInput, ExpiryInput, IndexWrite, MeasureInput,
-    PayloadInput, ReadInput, RepairInput, ReplicationInput, SequencingInput, SizeInput,
+    AppendInput, ArchiveInput, CatchUpInput, ChangeInput, DescribeInput, ExpiryInput, IndexWrite,
+    MeasureInput, PayloadInput, ReadInput, RepairInput, ReplicationInput, SequencingInput, SizeInput,
 };
 use crate::mailbox::stream_queue::{StreamRx, StreamTx, channel};
 use crate::mailbox::sweep::SweepInput;

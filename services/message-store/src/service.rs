@@ -9,7 +9,8 @@ use trunkline_rpc::{CallContext, Receiver, Responder, Router};
 use trunkline_types::{Bucket, Role, Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, CheckLocationRequest, CheckLocationResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
+    AppendRequest, AppendResponse, CheckLocationRequest, CheckLocationResponse, ConfirmSweepRequest,
+    ConfirmSweepResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
     DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse, FindKeyRequest,
     FindKeyResponse, FindTimestampRequest, FindTimestampResponse, ListLogEndsRequest, ListLogEndsResponse,
     MeasureStorageRequest, MeasureStorageResponse, PollStoreRequest, PollStoreResponse, ReadPayloadRequest,
@@ -19,6 +20,7 @@ use trunkline_wire::internal::{
     UploadRequest, UploadResponse,
 };
 
+use crate::archive::sweep;
 use crate::convert;
 use crate::describe;
 use crate::disk::rows;
@@ -276,6 +278,14 @@ impl ReplicationService for Server {
         let rpc = self.workers.named_by(request.envelope);
         rpc.ctx.check_sender(request.envelope.as_ref())?;
         Ok(rpc.handle.request(|reply| AppendInput::ListLogEnds { request, reply }).await?)
+    }
+
+    async fn confirm_sweep(
+        &self,
+        _: CallContext,
+        request: ConfirmSweepRequest,
+    ) -> Result<ConfirmSweepResponse, StoreError> {
+        sweep::peers::serve(&self.workers, request).await
     }
 
     /// Returns a record's batch to another store that is repairing it. If the local copy is corrupt too, returns no

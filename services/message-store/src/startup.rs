@@ -138,11 +138,17 @@ pub fn start(
         };
         ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
         let (mut contexts, mut compactions, mut stats) = (Vec::new(), Vec::new(), Vec::new());
-        let (limits, mut archives) = (Arc::new(UploadLimits::new(&common.options.archive, &ctx.load)), Vec::new());
+        let (limits, mut archives) =
+            (Arc::new(UploadLimits::new(&common.options.archive, &ctx.load)), Vec::new());
         for worker in workers {
             let registry = registry_of(registry, worker.handle.worker, count);
             let (rpc, compaction, worker_stats) = start_worker(worker, &common, registry);
-            archives.push(archive::start(rpc.clone(), common.options.archive.clone(), limits.clone(), registry));
+            archives.push(archive::start(
+                rpc.clone(),
+                common.options.archive.clone(),
+                limits.clone(),
+                registry,
+            ));
             contexts.push(rpc);
             compactions.push(compaction);
             stats.push(worker_stats);

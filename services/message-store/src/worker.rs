@@ -225,7 +225,9 @@ impl Worker {
             Input::Archive(input) => {
                 partitions::on_input(store, &self.sizes, |group| self.catch_up.is_copying(group), input);
             }
-            Input::Sweep(input) => sweep::view::on_input(store, |group| self.catch_up.is_copying(group), input),
+            Input::Sweep(input) => {
+                sweep::view::on_input(store, |group| self.catch_up.is_copying(group), input)
+            }
             Input::Payload(input) => payloads.on_input(store, input),
             Input::CatchUp(input) => {
                 self.catch_up.on_input(store, payloads, |log, end| self.primary.waits_below(log, end), input);

@@ -222,7 +222,9 @@ impl ReadError {
     }
 }
 
-const READS_QUEUED: PopError = PopError::Overloaded("the stores have too many reads queued; retry later");
+const READS_QUEUED: PopError = PopError::Overloaded(
+    "the stores have too many reads queued, or are waiting for an object store; retry later",
+);
 
 /// The outcome of a read from one store.
 enum ReadOutcome {

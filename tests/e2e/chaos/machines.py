@@ -12,7 +12,8 @@ import subprocess
 import threading
 from pathlib import Path
 
-from harness.archive import QUICK, archive_flags
+from harness.archive import QUICK, SHORT_LOCAL_RETENTION, archive_flags
+from harness.client import wait_until
 from harness.cluster import DATACENTERS, Processes, faketime_env
 from harness.credentials import SERVER, Authority, Certs
 
@@ -36,8 +37,7 @@ response-bytes-max = "32MiB"
 """
 # Faults then interrupt the packing of the journal. The previous release lacks this setting.
 JOURNAL_SETTINGS = '[message-store]\njournal-bytes = "256KiB"\n'
-# Every disk counts as nearly full, so all topics are archived within seconds, whatever their local retention.
-ARCHIVE_SETTINGS = QUICK | {"object-bytes-min": "16KiB", "disk-fill-percent": 1, "sweep-interval": "10s"}
+ARCHIVE_SETTINGS = QUICK | {"object-bytes-min": "16KiB", "sweep-interval": "10s"}
 
 
 class CommandError(Exception):
@@ -179,6 +179,10 @@ class Machines(Processes):
         for datacenter in DATACENTERS:
             location(datacenter).mkdir()
         self.cli("archive", "set", *(f"{datacenter}={location(datacenter)}" for datacenter in DATACENTERS))
+
+    def archive_topics(self, names):
+        for name in names:
+            wait_until(lambda: self.client(topic=name).update_topic(**SHORT_LOCAL_RETENTION))
 
     def certs_command(self, *arguments):
         """Backdates the certificates and tokens, so that they are valid at every time to which a clock jumps."""

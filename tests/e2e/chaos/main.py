@@ -156,6 +156,9 @@ def main():
         if machines.archives:
             machines.start_archiving()
         run = Run(machines, arguments.seed)
+        if machines.archives:
+            # Kafka's topics keep the default, because a retry of an archived batch is rejected.
+            machines.archive_topics(run.workload.topics)
         run.execute(rolling_upgrade.RollingUpgrade(run, old).execute if old else lambda: run.inject_rounds(arguments.minutes))
         if machines.archives:
             archived = archive_status(machines)

@@ -495,7 +495,13 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 17] {
     let revoked = admin_v1::AddRevocationRequest { revocation: revocation.clone() };
     let change = Bytes::from_static(br#"{"grant":["shop",[{"permission":"consume","prefix":"a."}]]}"#);
     let store = map.nodes_of(Role::MessageStore).next().expect("the map is valid");
-    let topic = internal::IndexTopicCursor { topic_id: 1, times_from: 1, sequences_from: 1, aborted_from: 1, archived_from: 1 };
+    let topic = internal::IndexTopicCursor {
+        topic_id: 1,
+        times_from: 1,
+        sequences_from: 1,
+        aborted_from: 1,
+        archived_from: 1,
+    };
     let envelope = Some(internal::Envelope {
         cluster,
         map_version: 1,

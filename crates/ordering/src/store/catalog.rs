@@ -19,11 +19,12 @@ use self::groups::GroupCount;
 pub use self::logs::LogCatalog;
 pub use self::topics::TopicCatalog;
 use super::effects::{BucketState, CatalogEffect, Discarded, RowWrite, StagedChange, StoreProgress};
+use super::index_rows::IndexRun;
 use super::inputs::{CopiedIndex, EntryEvents, InconsistentEvent};
 use super::log::{LogNo, LogState};
 use super::producers::ProducerTracker;
 use super::purge::{MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
-use super::topic::{IndexRun, TopicIndex};
+use super::topic::TopicIndex;
 use crate::group::{OrderEvent, OrderedRun};
 
 /// The index and commit time of the entry that produced an event.

@@ -5,8 +5,8 @@ use std::ops::Range;
 use trunkline_types::archive::{ArchiveState, ArchivedObject};
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
+use super::index_rows::{Hold, IndexRun};
 use super::log::LogNo;
-use super::topic::{Hold, IndexRun};
 use crate::group::OrderedRun;
 
 /// An action, such as a disk read or waking readers, that the message-store service must take after a change to the

@@ -9,8 +9,9 @@ use std::ops::Range;
 
 use trunkline_types::{MessageId, Sequence, TopicId};
 
+use super::index_rows::IndexRun;
 use super::log::LogNo;
-use super::topic::{IndexRun, TopicIndex};
+use super::topic::TopicIndex;
 use crate::group::OrderedRun;
 
 /// The topic ID that a store's database rows use for messages that have been deleted from disk. The rows still cover

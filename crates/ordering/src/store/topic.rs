@@ -2,7 +2,6 @@
 //! which all messages are readable.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::Arc;
 
 use trunkline_api::Message as _;
@@ -11,6 +10,7 @@ use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, Sequence};
 
 use super::archive::ArchiveIndex;
+use super::index_rows::IndexRun;
 use super::log::LogNo;
 
 /// Maximum number of index runs that one topic keeps in memory. It covers more than ten minutes of the
@@ -28,37 +28,6 @@ const COMMIT_TIMES_MAX: usize = 32;
 /// evict a busy topic's index. A watermark that is further behind uses the index on disk.
 pub(super) const UNREADABLE_RUNS_MAX: usize = 256;
 
-/// An entry of a topic's index in a store. It states where messages with consecutive IDs are stored: at consecutive
-/// positions of one [origin log](crate#logs).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct IndexRun {
-    /// The first message ID.
-    pub first: MessageId,
-    /// The log that holds the records.
-    pub log: LogNo,
-    /// The log position of the first message.
-    pub seq: Sequence,
-    /// The number of messages.
-    pub count: u64,
-}
-
-impl IndexRun {
-    /// Returns the ID after the last message that this index entry covers.
-    pub fn end(&self) -> MessageId {
-        self.first + self.count
-    }
-
-    /// Returns the position in the [origin log](crate#logs) at which message `id` is stored. This index entry must
-    /// cover `id`.
-    pub fn seq_of(&self, id: MessageId) -> Sequence {
-        self.seq + (id - self.first)
-    }
-
-    fn continues(&self, next: &Self) -> bool {
-        self.log == next.log && self.end() == next.first && self.seq + self.count == next.seq
-    }
-}
-
 /// The IDs of a topic that transactions can hide from readers. The aborted ranges and the holds are only on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionBounds {
@@ -66,7 +35,7 @@ pub struct TransactionBounds {
     pub open_from: Option<MessageId>,
     /// The ID after the last aborted one, or 0.
     pub aborted_below: MessageId,
-    /// The ID after the last [`Hold`], or 0.
+    /// The ID after the last [`Hold`](super::Hold), or 0.
     pub held_below: MessageId,
 }
 
@@ -84,15 +53,6 @@ impl TransactionBounds {
             held_below: MessageId(held_below),
         }
     }
-}
-
-/// Consecutive IDs that open transactions have held back from readers until the same time. Their TTLs have not run meanwhile.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hold {
-    /// The IDs, of which there is at least one.
-    pub ids: Range<MessageId>,
-    /// The commit time at which they became readable, in milliseconds since the Unix epoch.
-    pub ended_ms: u64,
 }
 
 /// The reason why a topic's watermark cannot advance further.

@@ -13,7 +13,6 @@ use trunkline_types::{ClusterMap, DatacenterName, Node, NodeStatus, Phase, Role}
 use trunkline_wire::internal::store_change_service::CHECK_LOCATION;
 use trunkline_wire::internal::{CheckLocationRequest, CheckLocationResponse, LocationStep};
 
-use super::locations::used_urls;
 use super::poll::{Poller, QUERY_TIMEOUT};
 use crate::error::MapError;
 
@@ -167,4 +166,10 @@ pub(super) async fn check_joining_stores(poller: &Poller, map: &ClusterMap) -> V
         }
     }
     join_all(waits).await.into_iter().flatten().collect()
+}
+
+/// Returns the URLs of the datacenters that are not lost.
+pub(super) fn used_urls(map: &ClusterMap) -> BTreeMap<DatacenterName, String> {
+    let used = map.all_datacenters().filter(|datacenter| !datacenter.lost);
+    used.filter_map(|own| Some((own.name.clone(), map.archive.get(&own.name)?.url.clone()))).collect()
 }

@@ -15,7 +15,7 @@ use trunkline_wire::internal::MapSetArchiveLocationsRequest;
 
 use super::changes::confirmed_map;
 use super::group::{CHANGE_ATTEMPTS, CommittedMap, MapGroup, PROPOSAL_DEADLINE};
-use super::location_check::LocationCheck;
+use super::location_check::{LocationCheck, used_urls};
 use super::poll::Poller;
 use crate::error::{InvalidField, MapError};
 
@@ -88,12 +88,6 @@ fn requested_urls(
     }
     urls.extend(request.urls.iter().map(|(name, url)| (name.as_str().into(), normalized(url))));
     Ok(urls)
-}
-
-/// Returns the URLs of the datacenters that are not lost.
-pub(super) fn used_urls(map: &ClusterMap) -> BTreeMap<DatacenterName, String> {
-    let used = map.all_datacenters().filter(|datacenter| !datacenter.lost);
-    used.filter_map(|own| Some((own.name.clone(), map.archive.get(&own.name)?.url.clone()))).collect()
 }
 
 /// Maintains the locations whenever this node leads group 0. It keeps no state that a new leader would need.

@@ -29,8 +29,16 @@ impl DiskSpace {
 
     /// Returns whether the disk is above `disk-fill-percent`, or has reached its reserve.
     pub(super) fn is_short(&self, options: &ArchiveOptions) -> bool {
-        let limit = u128::from(self.fill.capacity_bytes) * u128::from(options.disk_fill_percent) / 100;
-        self.free_bytes == 0 || u128::from(self.fill.used_bytes) > limit
+        self.free_bytes == 0 || u128::from(self.fill.used_bytes) > self.limit_bytes(options)
+    }
+
+    /// Returns whether messages can use at most half of the space above `disk-fill-percent`.
+    pub(super) fn is_nearly_full(&self, options: &ArchiveOptions) -> bool {
+        2 * u128::from(self.free_bytes) <= u128::from(self.fill.capacity_bytes) - self.limit_bytes(options)
+    }
+
+    fn limit_bytes(&self, options: &ArchiveOptions) -> u128 {
+        u128::from(self.fill.capacity_bytes) * u128::from(options.disk_fill_percent) / 100
     }
 }
 
@@ -76,6 +84,7 @@ mod tests {
     async fn disk_is_short_above_the_limit_or_without_room() {
         let (options, unknown) = (ArchiveOptions::default(), MemoryStorage::new());
         assert_eq!([700, 701].map(|used| space(used).is_short(&options)), [false, true]);
+        assert_eq!([849, 850].map(|used| space(used).is_nearly_full(&options)), [false, true]);
         assert!(!DiskSpace::of(&unknown).is_short(&options));
         unknown.set_has_room(false);
         assert!(DiskSpace::of(&unknown).is_short(&options));
@@ -83,8 +92,12 @@ mod tests {
 
     #[test]
     fn only_a_relative_directory_shares_the_disk() {
-        let shares = |url| shares_the_disk([ArchiveLocation::new("s3://a"), ArchiveLocation::new(url)].iter());
-        assert_eq!(["./archive", "../archive", "/mnt/a", "file:///a"].map(shares), [true, true, false, false]);
+        let shares =
+            |url| shares_the_disk([ArchiveLocation::new("s3://a"), ArchiveLocation::new(url)].iter());
+        assert_eq!(
+            ["./archive", "../archive", "/mnt/a", "file:///a"].map(shares),
+            [true, true, false, false]
+        );
     }
 
     #[tokio::test]

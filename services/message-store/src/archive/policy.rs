@@ -1,7 +1,7 @@
 //! Decides which of a partition's messages are due for an upload.
 //!
-//! A message is *eligible* once it exceeds the topic's local retention by age or by size, or while the disk is short. Eligible
-//! messages are *due* once they fill an object. A smaller remainder is due after a wait, unless it is tiny.
+//! A message is *eligible* once it exceeds the topic's local retention by age or by size. A short disk lowers that age
+//! to [`RECENT`], and on a nearly full one every message is eligible. Eligible messages are *due* once they fill an object. A smaller remainder is due after a wait, unless it is tiny.
 //!
 //! The sizes are estimates, and the times come from clocks. Neither affects what readers receive.
 
@@ -19,6 +19,9 @@ use crate::options::ArchiveOptions;
 
 /// A remainder waits for as long as the local retention, but at most for this time.
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// Messages below this age stay on a short disk until it is nearly full. Most reads are for them, and a Kafka producer's retry
+/// is recognized only while its original is local.
+const RECENT: Duration = Duration::from_secs(600);
 /// A size limit removes whole objects, so an object holds at most the limit divided by this number.
 const OBJECTS_PER_LIMIT: u64 = 64;
 /// An upload is worthwhile if the messages then stay for at least their local retention divided by this number.
@@ -31,6 +34,8 @@ const REMAINDERS_DIVISOR: u64 = 4;
 pub(super) struct ShortDisk {
     /// The space that messages can still use.
     pub(super) free_bytes: u64,
+    /// Whether that space is too small to keep the recent messages.
+    pub(super) is_nearly_full: bool,
     /// The number of partitions on the disk.
     pub(super) partitions: u64,
 }
@@ -83,6 +88,7 @@ pub(super) struct Policy<'a> {
     wait_ms: u64,
     /// Set while the disk is short: the size from which a remainder does not wait.
     urgent_bytes: Option<u64>,
+    is_disk_nearly_full: bool,
 }
 
 impl<'a> Policy<'a> {
@@ -99,7 +105,8 @@ impl<'a> Policy<'a> {
             return None;
         }
         let object_bytes = (limit / OBJECTS_PER_LIMIT).clamp(object_bytes_min, settings.object_bytes.0);
-        let age = options.local_retention_age_or_default();
+        let local_retention = options.local_retention_age_or_default();
+        let age = if disk.is_some() { local_retention.min(RECENT) } else { local_retention };
         let outlives_age =
             longest_age(options).is_none_or(|longest| longest > age + age / WORTHWHILE_DIVISOR);
         let outlives_bytes = |bytes: &u64| {
@@ -114,10 +121,12 @@ impl<'a> Policy<'a> {
             object_bytes_min,
             age_ms: outlives_age.then(|| millis(age)),
             bytes_max: Some(options.local_retention_bytes).filter(outlives_bytes),
-            wait_ms: millis(age.min(WAIT_MAX)),
+            wait_ms: millis(local_retention.min(WAIT_MAX)),
             urgent_bytes: disk.map(share),
+            is_disk_nearly_full: disk.is_some_and(|disk| disk.is_nearly_full),
         };
-        (policy.age_ms.is_some() || policy.bytes_max.is_some() || disk.is_some()).then_some(policy)
+        (policy.age_ms.is_some() || policy.bytes_max.is_some() || policy.is_disk_nearly_full)
+            .then_some(policy)
     }
 
     /// Returns the messages whose commit times [`Ages`] must have.
@@ -147,10 +156,11 @@ impl<'a> Policy<'a> {
         let has_waited = ages.and_then(|ages| self.eligible_since_ms(&ages.commit_times));
         let has_waited = has_waited.is_some_and(|since_ms| now_ms >= since_ms.saturating_add(self.wait_ms));
         // At its size limit, a partition expires its oldest messages. They must be much older than the local retention.
-        let counts_age = self.age_ms.is_some() && (has_waited || !self.is_near_size_limit());
+        let counts_age = self.age_ms.is_some()
+            && (has_waited || self.urgent_bytes.is_some() || !self.is_near_size_limit());
         let by_age = ages.filter(|_| counts_age).map(|ages| ages.aged_below);
         let by_size = self.bytes_max.and_then(|bytes| self.partition.sizes.start_of_last(bytes));
-        let by_disk = self.urgent_bytes.map(|_| ids.end);
+        let by_disk = self.is_disk_nearly_full.then_some(ids.end);
         let below = by_age.max(by_size).max(by_disk)?.min(ids.end).min(permitted_below);
 
         let eligible_bytes = self.partition.sizes.bytes_in(ids.start..below);
@@ -167,14 +177,16 @@ impl<'a> Policy<'a> {
     pub(super) fn next_aging_ms(&self, ages: &Ages, now_ms: u64) -> Option<u64> {
         let (times, age_ms) = (&ages.commit_times, self.age_ms?);
         let remainder_ms = times.small_object.max(times.oldest.saturating_add(self.wait_ms));
-        let times = [Some(remainder_ms), times.full_object].into_iter().flatten();
+        let times = [Some(remainder_ms), times.full_object, self.urgent_bytes.map(|_| times.small_object)]
+            .into_iter()
+            .flatten();
         times.map(|ms| ms.saturating_add(age_ms)).filter(|ms| *ms > now_ms).min()
     }
 
     /// Returns when the oldest message has become eligible, or will.
     fn eligible_since_ms(&self, times: &Marks<u64>) -> Option<u64> {
         let by_age = self.age_ms.map(|age_ms| times.oldest.saturating_add(age_ms));
-        let by_disk = self.urgent_bytes.map(|_| times.oldest);
+        let by_disk = self.is_disk_nearly_full.then_some(times.oldest);
         [by_age, times.over_limit, by_disk].into_iter().flatten().min()
     }
 

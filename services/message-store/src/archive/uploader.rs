@@ -22,7 +22,7 @@ use crate::archive::limits::NEW_OBJECTS_MAX;
 use crate::archive::policy::{Policy, ShortDisk};
 use crate::archive::turns::{Observed, Outcome, Turns};
 use crate::archive::upload::{self, Plan};
-use crate::archive::{ages, partitions, scan};
+use crate::archive::{ages, partitions};
 use crate::mailbox::input::LocalPartition;
 
 /// The pause of a task after a failed turn. It limits the calls while thousands of partitions fail for the same reason.
@@ -45,8 +45,8 @@ pub(super) struct Uploader {
     partitions: AtomicU64,
 }
 
-/// Starts the scan and the upload tasks of one worker.
-pub(super) fn start(context: &Arc<ArchiveContext>) {
+/// Starts the upload tasks of one worker. They wait for the results of a scan.
+pub(super) fn start(context: &Arc<ArchiveContext>) -> Arc<Uploader> {
     let ctx = &context.rpc.ctx;
     let uploader = Arc::new(Uploader {
         context: context.clone(),
@@ -54,10 +54,10 @@ pub(super) fn start(context: &Arc<ArchiveContext>) {
         changed: Notify::new(),
         partitions: AtomicU64::new(0),
     });
-    ctx.process.spawn("store-archive-scan", scan::run(uploader.clone()));
     for _ in 0..NEW_OBJECTS_MAX {
         ctx.process.spawn_balanced("store-archive-upload", uploader.clone().take_turns());
     }
+    uploader
 }
 
 impl Uploader {
@@ -87,6 +87,7 @@ impl Uploader {
         let workers = u64::from(map.store_worker_count());
         Some(ShortDisk {
             free_bytes: space.free_bytes,
+            is_nearly_full: space.is_nearly_full(options),
             partitions: self.partitions.load(Ordering::Relaxed) * workers,
         })
     }

@@ -415,7 +415,7 @@ pub(crate) enum CatchUpInput {
     /// request.
     CopyStream { group: u16, stream: u64, buckets: BTreeSet<Bucket>, reply: oneshot::Sender<LocalIndex> },
     /// One message of an incoming index copy.
-    CopyPart { group: u16, stream: u64, part: IndexPart, permit: OwnedSemaphorePermit },
+    CopyPart { group: u16, stream: u64, part: Box<IndexPart>, permit: OwnedSemaphorePermit },
     /// All buckets of an incoming index copy have arrived, the last ones on `stream`. `sources` are the addresses of the
     /// stores that have provided them.
     CopyEnded { group: u16, stream: u64, event_index: u64, sources: BTreeSet<Arc<str>> },

@@ -11,16 +11,12 @@ use tokio::time::{Instant, timeout};
 use trunkline_ports::objects::{ListedObject, ObjectError, ObjectStore};
 use trunkline_types::{DatacenterName, MutexExt as _};
 
-use super::marker::VerifiedMarker;
-
 /// A request times out after this time, plus the time of its bytes at [`RATE_MIN`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// In bytes per second.
 const RATE_MIN: u64 = 256 << 10;
 /// A deletion gets the time of this many bytes per object, because some stores delete one at a time.
 const DELETION_BYTES: u64 = 16 << 10;
-/// How often a read tries a location whose reads fail, before it tries the others.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The error of the latest request of one kind.
 #[derive(Clone, Debug)]
@@ -28,7 +24,6 @@ struct Failure {
     error: ObjectError,
     /// When the requests began to fail.
     since: Instant,
-    retry_at: Instant,
 }
 
 /// The kinds of requests. They have separate permissions, so the success of one must not hide the failure of another.
@@ -40,6 +35,14 @@ enum RequestKind {
     Delete,
     /// The check of the marker's content.
     Marker,
+}
+
+/// A marker that this store has read and decrypted.
+#[derive(Clone, Debug)]
+pub(super) struct VerifiedMarker {
+    pub(super) stored: Bytes,
+    pub(super) until: Instant,
+    pub(super) renew_at: Instant,
 }
 
 /// An opened location.
@@ -109,18 +112,9 @@ impl Location {
         Some((oldest.error.clone(), oldest.since.elapsed()))
     }
 
-    /// Returns whether a read should try the other locations first. While reads fail, it returns `false` once per
-    /// [`RETRY_INTERVAL`].
-    pub(super) fn should_avoid(&self) -> bool {
-        let now = Instant::now();
-        match &mut self.failures.locked()[RequestKind::Get as usize] {
-            None => false,
-            Some(failure) if now < failure.retry_at => true,
-            Some(failure) => {
-                failure.retry_at = now + RETRY_INTERVAL;
-                false
-            }
-        }
+    /// Returns whether the latest read has failed. Readers then try the other locations first, until a check of the marker succeeds.
+    pub(super) fn fails_reads(&self) -> bool {
+        self.failures.locked()[RequestKind::Get as usize].is_some()
     }
 
     async fn request<T>(
@@ -146,7 +140,7 @@ impl Location {
         let (now, mut failures) = (Instant::now(), self.failures.locked());
         let failure = &mut failures[kind as usize];
         let since = failure.as_ref().map_or(now, |failure| failure.since);
-        *failure = error.map(|error| Failure { error, since, retry_at: now + RETRY_INTERVAL });
+        *failure = error.map(|error| Failure { error, since });
     }
 }
 

@@ -82,7 +82,8 @@ impl Locations {
 
     /// Returns the distinct locations that an upload under `map` must reach: those of all datacenters that are not lost.
     pub(crate) fn for_writing(&self, map: &ClusterMap) -> Vec<Arc<Location>> {
-        let is_required = |name: &DatacenterName| map.any_datacenter(name).is_some_and(|datacenter| !datacenter.lost);
+        let is_required =
+            |name: &DatacenterName| map.any_datacenter(name).is_some_and(|datacenter| !datacenter.lost);
         let required = map.archive.iter().filter(|(datacenter, _)| is_required(datacenter));
         self.open_distinct(required.map(|(datacenter, location)| (datacenter, location.url.as_str())))
     }
@@ -126,7 +127,7 @@ impl Locations {
         let map = self.ctx.map();
         let own_url = map.archive.get(&self.ctx.identity.datacenter).map(|own| own.url.as_str());
         let mut locations = self.for_reading();
-        locations.sort_by_cached_key(|location| location.should_avoid());
+        locations.sort_by_cached_key(|location| location.fails_reads());
         let (mut causes, mut is_lost_everywhere) = (Vec::new(), !locations.is_empty());
         for location in locations {
             let (cause, is_damage) =

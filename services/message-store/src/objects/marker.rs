@@ -24,7 +24,8 @@ use trunkline_types::{ClusterId, MutexExt as _, NodeId, hash64};
 use trunkline_wire::internal::{CheckLocationRequest, CheckLocationResponse, LocationStep};
 
 use super::encryption::{DecodeError, ObjectCipher};
-use super::locations::{Location, Locations};
+use super::location::{Location, VerifiedMarker};
+use super::locations::Locations;
 
 /// How long [`verify`] relies on a marker that it has read.
 const VERIFIED_FOR: Duration = Duration::from_secs(60);
@@ -59,23 +60,15 @@ pub(crate) enum MarkerError {
     NotShared(String),
 }
 
-/// A marker that [`verify`] has read.
-#[derive(Clone, Debug)]
-pub(super) struct VerifiedMarker {
-    stored: Bytes,
-    until: Instant,
-    renew_at: Instant,
-}
-
 /// Checks that `location` has this cluster's marker, and that the current keys decrypt it. Makes no request for a minute after a
-/// success. A missing marker or key becomes the location's [failure](Location::failure).
+/// success, unless a read has failed since. A missing marker or key becomes the location's [failure](Location::failure).
 pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
     let cached = location.verified.locked().clone();
     // The key file may have been replaced since.
     let is_valid = |marker: &VerifiedMarker| {
         Instant::now() < marker.until && decode(locations, &marker.stored, "the marker").is_ok()
     };
-    if cached.as_ref().is_some_and(is_valid) {
+    if !location.fails_reads() && cached.as_ref().is_some_and(is_valid) {
         return Ok(());
     }
     let (stored, now) = (read_marker(locations, location).await?, Instant::now());
@@ -108,7 +101,11 @@ pub(crate) async fn run_step(
     let own_probe = probe_path(locations, request.nonce, me);
     let step = async {
         match request.step() {
-            LocationStep::ReadMarker => read_marker_or_owner(locations, location).await,
+            LocationStep::ReadMarker => {
+                // The next `verify` then encrypts the marker to the current keys.
+                *location.verified.locked() = None;
+                read_marker_or_owner(locations, location).await
+            }
             LocationStep::WriteProbe => Ok(location.put(own_probe, vec![encode(locations)?]).await?),
             LocationStep::ReadProbes => {
                 read_probes(locations, location, request.nonce, &request.writers).await

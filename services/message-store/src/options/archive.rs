@@ -19,7 +19,8 @@ pub struct ArchiveOptions {
     /// The size below which a partition's eligible messages stay on the disks. Default: 1 MiB. From 1 byte to `object-bytes`.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub object_bytes_min: ByteSize,
-    /// The use of the disk above which messages are archived at once, whatever their local retention. It has no effect if a location
+    /// The use of the disk above which the local retention of all topics is at most ten minutes. Once half of the remaining
+    /// space is used too, messages are archived at once. It has no effect if a location
     /// is a relative directory, which is on the same disk. Default: 70. From 1 to 100.
     pub disk_fill_percent: u8,
     /// The maximum bytes per second that this store archives or repairs. It sends archived bytes to every location.

@@ -49,7 +49,8 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
         }
     }
     // An ID between the archive and the own log is in an object whose row is missing.
-    if topic.archive().is_some_and(|archive| first_id < end.min(archive.state().below.max(topic.earliest()))) {
+    if topic.archive().is_some_and(|archive| first_id < end.min(archive.state().below.max(topic.earliest())))
+    {
         return ReadLookup::Archived { response, objects: archived::messages::look_up(topic, first_id) };
     }
     if !request.uncommitted && first_id < end.min(topic.transactions.aborted_below) {

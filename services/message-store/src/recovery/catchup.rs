@@ -125,7 +125,7 @@ impl CatchUp {
                 }
             }
             CatchUpInput::CopyPart { group, stream, part, permit } => {
-                self.on_copy_part(store, is_awaited, group, stream, part, permit)
+                self.on_copy_part(store, is_awaited, group, stream, *part, permit)
             }
             CatchUpInput::CopyEnded { group, stream, event_index, sources } => {
                 if let Some(copy) = self.index_copies.get_mut(&group).filter(|copy| copy.stream.id == stream)

@@ -51,7 +51,7 @@ def test_readers_get_the_same_messages(cluster, topic):
         assert broker.read(topic, 199)[:199] == records
         assert (broker.offset(topic, EARLIEST).offset, broker.offset(topic, EARLIEST_LOCAL).offset) == (0, 200)
     with Web(cluster.endpoints["nyc"], topic, cluster.admin()).events(**{"from": 1}) as events:
-        assert take(events, 2) == [("message", "1"), ("message", "2")]
+        assert take(events, 3)[1:] == [("message", "1"), ("message", "2")]
     client.subscribe()
     assert ids(client.pop(200)) == list(range(1, 201))
 
@@ -66,7 +66,7 @@ def test_seeks_find_the_same_messages(cluster, topic):
         for timestamp in (5_000, 1_000, 9_000, 7_000):
             broker.write(topic, Record(os.urandom(200_000), timestamp=timestamp))
         client = cluster.client(topic=topic)
-        times = [message.commit_time for message in client.read(4)]
+        times = [message.push_time for message in client.read(4)]
 
         def search():
             offsets = [broker.offset(topic, timestamp).offset for timestamp in (1, 5_001, 9_001, -3)]
@@ -132,9 +132,9 @@ def test_backup_has_the_archived_messages(cluster, topic, tmp_path):
     client.push(*[os.urandom(50_000) for _ in range(20)], batch=3)
     originals = client.read(20)
     client = archive(cluster, topic, 20)
-    cluster.cli("backup", "create", "--no-encryption", "--to", tmp_path, "--topic", topic)
+    cluster.cli("backup", "create", "--no-encryption", "--to", tmp_path)
     client.DeleteTopic()
-    cluster.cli("backup", "restore", "--from", tmp_path, "--yes")
+    cluster.cli("backup", "restore", "--from", tmp_path, "--topic", topic, "--yes")
     wait_archived(client, 20)
     assert client.read(20) == originals
 

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 from harness.archive import SHORT_LOCAL_RETENTION, archive_flags, archive_status, first_local_id, wait_archived
-from harness.client import TIMEOUT, ApiError, ids, payloads, stays, tokens, wait_until
+from harness.client import TIMEOUT, ApiError, ids, outcome, payloads, stays, tokens, wait_until
 from harness.cluster import DATACENTERS, Processes
 from harness.kafka.libraries import Consumer
 from harness.kafka.wire import connect, values
@@ -93,10 +93,10 @@ def test_damaged_objects_are_repaired_and_never_look_expired(cluster, seaweed):
     for prefix in cluster.prefixes.values():
         seaweed.delete(prefix, missing)
     cluster.restart(*cluster.stores())
-    with pytest.raises(ApiError, match="is intact in no location") as raised:
+    with pytest.raises(ApiError, match="no intact copy") as raised:
         wait_until(lambda: cluster.client().Read(from_=1))
     assert raised.value.code == "DATA_LOSS"
-    wait_until(lambda: "intact in no location" in cluster.cli("status", check=False).stdout, PATIENCE)
+    wait_until(lambda: "damaged in every location" in cluster.cli("status", check=False).stdout, PATIENCE)
 
 
 def test_outage_delays_only_archiving_and_old_reads(cluster):
@@ -115,7 +115,7 @@ def test_outage_delays_only_archiving_and_old_reads(cluster):
     assert int(archive_status(cluster)["backlogBytes"]) > 0 and first_local_id(client) == 41
 
     cluster.proxies["sea"].hangs = False
-    assert payloads(wait_until(lambda: client.read(40), PATIENCE)) == contents
+    assert wait_until(lambda: outcome(lambda: client.Read(from_=1)) == "OK", PATIENCE) and payloads(client.read(40)) == contents
     stays(lambda: first_local_id(client) == 41, 3)
     for proxy in cluster.proxies.values():
         proxy.hangs = False
@@ -139,7 +139,7 @@ def test_unusable_locations_are_refused(unset, seaweed):
     write_credentials(cluster.credentials)
 
     seaweed.write(cluster.prefixes["sea"], f"{1:016x}/marker", b"of another cluster")
-    wait_until(lambda: "another cluster" in cluster.set_locations(check=False).stderr)
+    wait_until(lambda: "uses it; choose another prefix" in cluster.set_locations(check=False).stderr)
     own_directory = cluster.cli("archive", "set", "./archive", check=False)
     assert own_directory.returncode == 1, own_directory.stderr
     assert not [line for line in cluster.json("status") if line["kind"] == "archive"]
@@ -149,16 +149,18 @@ def test_unusable_locations_are_refused(unset, seaweed):
 
 
 def test_key_rotates_without_a_restart(cluster, seaweed):
-    old_key, marker = cluster.key_file.read_text(), f"{cluster.json('status')[0]['clusterId']}/marker"
-    before = {name: seaweed.read(prefix, marker) for name, prefix in cluster.prefixes.items()}
-    cluster.archive("old")
-    cluster.certs_command("certs", "add-archive-key")
-    # The marker shows when the stores have both keys.
-    wait_until(lambda: all(len(seaweed.read(prefix, marker)) > len(before[name]) for name, prefix in cluster.prefixes.items()), PATIENCE)
-    both = cluster.archive("both")
+    def have_markers_keys(count):
+        cluster.cli("archive", "set")
+        return all(seaweed.read(prefix, marker).count(b"-> X25519 ") == count for prefix in cluster.prefixes.values())
 
+    old_key = cluster.key_file.read_text()
+    cluster.archive("old")
+    marker = min(seaweed.objects(cluster.prefixes["nyc"])).split("/")[0] + "/marker"
+    cluster.certs_command("certs", "add-archive-key")
+    wait_until(lambda: have_markers_keys(2), PATIENCE)
+    both = cluster.archive("both")
     cluster.key_file.write_text(cluster.key_file.read_text().removeprefix(old_key))
-    wait_until(lambda: all(len(seaweed.read(prefix, marker)) < len(before[name]) + 50 for name, prefix in cluster.prefixes.items()), PATIENCE)
+    wait_until(lambda: have_markers_keys(1), PATIENCE)
     new = cluster.archive("new")
     assert payloads(cluster.client("sea", "both").read(40)) == both and payloads(cluster.client("sea", "new").read(40)) == new
 

@@ -3,7 +3,6 @@
 Each function `use_*` has a `check_*`, which must keep passing on all fixtures. If older fixtures lack a feature, its check must allow for that.
 """
 
-import json
 
 import kafka_features as kafka
 from harness.client import MIB, RECORD, ids, outcome, payloads, seconds, tokens, wait_until
@@ -50,9 +49,6 @@ class FixtureCluster(Processes):
     def fixed_token(self, subject, **claims):
         """A credential whose ID is the same in every cluster, because only its signature differs."""
         return Credential(self.ca, self.certs.token(subject, self.token_key, exp=7_000_000_000, **claims))
-
-    def json(self, *arguments):
-        return [json.loads(line) for line in self.cli(*arguments, "--json").stdout.splitlines()]
 
     def restart_with_snapshots(self):
         """Makes each Raft group take a snapshot, and starts all processes from those."""

@@ -11,9 +11,10 @@ use trunkline_types::{Bucket, MessageId, Partition, Sequence, TopicId};
 use super::logs::LogCatalog;
 use crate::group::OrderedRun;
 use crate::store::effects::{CatalogEffect, RowWrite};
+use crate::store::index_rows::{Hold, IndexRun};
 use crate::store::inputs::{CopiedTopic, InconsistentEvent};
 use crate::store::log::LogNo;
-use crate::store::topic::{Hold, IndexRun, TopicIndex, TransactionBounds, WatermarkStop};
+use crate::store::topic::{TopicIndex, TransactionBounds, WatermarkStop};
 
 /// A store's state for the topics that it replicates: their names, their options, and where their messages are stored.
 ///

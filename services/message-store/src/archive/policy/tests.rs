@@ -9,7 +9,7 @@ use super::*;
 const MIB: u64 = 1 << 20;
 const MINUTE_MS: u64 = 60_000;
 const DAY_MINUTES: u64 = 24 * 60;
-const FULL_DISK: Option<ShortDisk> = Some(ShortDisk { free_bytes: 0, partitions: 1 });
+const FULL_DISK: Option<ShortDisk> = Some(ShortDisk { free_bytes: 0, is_nearly_full: true, partitions: 1 });
 
 /// Returns a partition with `count` messages of `bytes` each. Message n was committed at minute n.
 fn partition(count: u64, bytes: u64, options: TopicOptions) -> LocalPartition {
@@ -113,7 +113,7 @@ fn local_size_limit_keeps_the_newest_messages() {
 
 /// Rule 19 of the design: restored messages count as new, so their age must not matter.
 #[test]
-fn short_disk_makes_new_messages_due() {
+fn nearly_full_disk_makes_new_messages_due() {
     let partition = partition(70, MIB, TopicOptions::default());
     assert_eq!(due(&partition, FULL_DISK, 70), Some((71, 2, 70)));
     let policy = Policy::new(&ArchiveOptions::default(), &partition, FULL_DISK).unwrap();
@@ -121,9 +121,17 @@ fn short_disk_makes_new_messages_due() {
 }
 
 #[test]
+fn short_disk_keeps_the_messages_of_the_last_ten_minutes() {
+    let partition = partition(70, MIB, TopicOptions::default());
+    let short = Some(ShortDisk { free_bytes: MIB, is_nearly_full: false, partitions: 1 });
+    assert_eq!(due(&partition, short, 10), None);
+    assert_eq!(due(&partition, short, 70), Some((61, 1, 60)));
+}
+
+#[test]
 fn remainders_wait_while_they_fit_in_the_free_space() {
     let partition = partition(10, MIB, TopicOptions::default());
-    let disk = |partitions| Some(ShortDisk { free_bytes: 4_000 * MIB, partitions });
+    let disk = |partitions| Some(ShortDisk { free_bytes: 4_000 * MIB, is_nearly_full: true, partitions });
     assert_eq!(due(&partition, disk(99), 10), None);
     assert_eq!(due(&partition, disk(100), 10), Some((11, 1, 10)));
     assert_eq!(due(&partition, disk(1), DAY_MINUTES + 1), Some((11, 1, 10)));

@@ -140,7 +140,6 @@ fn blocks_stay_within_their_size() {
 
 #[test]
 fn format_is_stable() {
-    let (object, bytes) = example();
-    assert_eq!((bytes.len(), object.footer_bytes), (0, 0));
-    assert_eq!(format!("{:032x}", trunkline_types::hash64(&bytes)), "");
+    let (_, bytes) = example();
+    assert_eq!((bytes.len(), trunkline_types::hash64(&bytes)), (655, 2_803_151_192_163_892_211));
 }

@@ -185,7 +185,7 @@ impl IndexFetcher {
             // Rows from this copy are about to be written, so older copies are no longer acceptable.
             self.required_index = part.event_index;
             let done = part.done;
-            self.handle.send(CatchUpInput::CopyPart { group, stream, part, permit }).await?;
+            self.handle.send(CatchUpInput::CopyPart { group, stream, part: Box::new(part), permit }).await?;
             if done {
                 return Ok(self.required_index);
             }

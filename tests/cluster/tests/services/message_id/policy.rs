@@ -78,7 +78,7 @@ async fn conditional_change_needs_the_current_version() {
     };
     assert!(grant_at_first("sea", "b").await.unwrap().changed);
     let error = grant_at_first("mci", "c").await.unwrap_err();
-    assert_eq!(trunkline_api::status::reason_of(&error).as_deref(), Some("POLICY_CHANGED"), "{error}");
+    assert_eq!(reason_of(&error).as_deref(), Some("POLICY_CHANGED"), "{error}");
     let retry = grant_at_first("nyc", "b").await.unwrap();
     assert_eq!((retry.changed, retry.policy_version), (false, first + 1));
 }

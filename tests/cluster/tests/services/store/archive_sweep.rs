@@ -11,40 +11,40 @@ use trunkline_wire::internal::replication_service::CONFIRM_SWEEP;
 
 use super::*;
 
-const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
-const SECOND: Duration = Duration::from_secs(1);
-const DAY: Duration = Duration::from_secs(86_400);
+pub(super) const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(super) const DAY: Duration = Duration::from_secs(86_400);
 /// A store relies on a marker for a minute.
-const MARKER_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const MARKER_TIMEOUT: Duration = Duration::from_secs(120);
 const MESSAGES: u64 = 12;
 
-fn archived_at_once() -> TopicOptions {
+pub(super) fn archived_at_once() -> TopicOptions {
     TopicOptions { local_retention_age: SECOND.try_into().ok(), ..TopicOptions::default() }
 }
 
 /// Returns bodies of which about three fill an object.
-fn large_bodies(range: std::ops::Range<u64>) -> Vec<String> {
+pub(super) fn large_bodies(range: std::ops::Range<u64>) -> Vec<String> {
     bodies(&"x".repeat(6_000), range)
 }
 
-fn state(cluster: &Cluster, topic: TopicId) -> ArchiveState {
+pub(super) fn state(cluster: &Cluster, topic: TopicId) -> ArchiveState {
     cluster.groups.topic(topic).unwrap().archive()
 }
 
-fn report(cluster: &Cluster, store: &str) -> ArchiveReport {
+pub(super) fn report(cluster: &Cluster, store: &str) -> ArchiveReport {
     cluster.nodes[store].status().archive.unwrap_or_default()
 }
 
-fn names(cluster: &Cluster, datacenter: &str) -> Vec<ObjectName> {
+pub(super) fn names(cluster: &Cluster, datacenter: &str) -> Vec<ObjectName> {
     cluster.objects().of(datacenter).names(cluster.map.cluster)
 }
 
-fn total(cluster: &Cluster, metric: &str) -> f64 {
+pub(super) fn total(cluster: &Cluster, metric: &str) -> f64 {
     let running = cluster.stores().into_iter().filter(|store| cluster.is_alive(store));
     running.map(|store| cluster.stat(&store, metric)).sum()
 }
 
-async fn until(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
+pub(super) async fn until(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
     eventually(timeout, description, async || condition().then_some(())).await;
 }
 
