@@ -1,7 +1,7 @@
 """Compresses 100 days of three stores into one run, and checks that their use of resources levels off.
 
 The load is about 3 MB/s to 88 topics that expire, are compacted or are deleted, of which a little over 1 GB is retained. Messages are archived
-after three days. The test fails if a store or a location exceeds its bound, a series keeps growing, a scrub finds damage, a retained message is missing or changed, a
+after three days. The test fails if a store exceeds its disk bound, a series keeps growing, a scrub finds damage, a retained message is missing or changed, a
 message expires early, or more than a fifth of the pushes are skipped. An hour needs 5 GB of disk and an otherwise idle
 machine, because RocksDB compacts at the lowest CPU priority.
 """
@@ -27,7 +27,7 @@ from pathlib import Path
 from harness.archive import archive_status, first_local_id
 from harness.client import MIB, ApiError, seconds, wait_until
 from harness.cluster import BINARY, DATACENTERS, file_sizes
-from harness.measurement import MB, PATIENCE, Stores, argument_parser, disk_bound, log, new_cluster, payload
+from harness.measurement import MB, PATIENCE, Stores, argument_parser, log, new_cluster, payload
 from matplotlib.figure import Figure
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
@@ -72,6 +72,11 @@ disk-reserve = "1GiB"
 [message-id]
 event-history-max = {event_history}
 """
+
+
+def disk_bound(live_bytes):
+    """The disk usage that a store may have. If it archives, it rewrites a segment only when 60% of it is garbage."""
+    return 2.5 * live_bytes + 256 * MIB
 
 
 class SingleStores(Stores):
@@ -456,7 +461,7 @@ class Soak:
             if key == "disk":
                 live = self.points["live", STEADY]
                 draw(live, "k:", label="live data")
-                draw([(day, disk_bound(value)) for day, value in live], "r--", label="1.15 × live + 256 MiB")
+                draw([(day, disk_bound(value)) for day, value in live], "r--", label="2.5 × live + 256 MiB")
                 axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1), ncols=3, frameon=False)
             axes.set(ylabel=series.title, ylim=(0, None), xlim=(0, DAYS))
             axes.grid(alpha=0.3)
