@@ -8,6 +8,7 @@ use trunkline_api::admin_v1::{
     admin_service,
 };
 use trunkline_json::to_json;
+use trunkline_objects::Location;
 use trunkline_types::ByteSize;
 
 use crate::admin::{ADMIN_SETTING, call_each, quorum_first};
@@ -75,6 +76,10 @@ fn parse(arguments: &[String]) -> Result<SetArchiveLocationsRequest, Failure> {
             None => request.default_url.clone_from(argument),
         }
     }
+    for url in request.urls.values().chain([&request.default_url]).filter(|url| !url.is_empty()) {
+        Location::parse(url)
+            .map_err(|error| Failure::Usage(format!("{}: {error}", escape(&Location::redact(url)))))?;
+    }
     Ok(request)
 }
 
@@ -104,7 +109,7 @@ fn write_locations(locations: &[LocationSummary], out: &mut dyn Write) -> io::Re
     let mut table = output::table(&["datacenter", "archive location", "previous", "state"], &[]);
     for location in locations {
         let state = match location.state() {
-            LocationState::Unused => "unused until the datacenter is added".to_owned(),
+            LocationState::Unused => "unused, because the cluster has no such datacenter yet".to_owned(),
             state => output::words(state.as_str_name(), "LOCATION_STATE_"),
         };
         let state = if location.error.is_empty() { state } else { format!("{state}, failing") };
@@ -130,8 +135,8 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_arguments_are_rejected() {
-        for arguments in ["nyc s3://a", "s3://a s3://b", "nyc=s3://a nyc=s3://b"] {
+    fn ambiguous_or_invalid_arguments_are_rejected() {
+        for arguments in ["nyc s3://a", "s3://a s3://b", "nyc=s3://a nyc=s3://b", "s3://a?regoin=b"] {
             assert!(matches!(parsed(arguments), Err(Failure::Usage(_))), "{arguments}");
         }
     }

@@ -27,6 +27,25 @@ pub fn create_if_missing(certs: &Path) -> Result<(), IssueError> {
     copies(certs).iter().filter(|path| !path.exists()).try_for_each(|path| write(path, &text))
 }
 
+/// Checks that the file `new` may replace the file `old`. A rotation keeps a key in each step, so a file without any of the old keys
+/// cannot decrypt the archived messages.
+///
+/// # Errors
+/// Also fails if either file exists and is invalid.
+pub fn check_replacement(old: &Path, new: &Path) -> Result<(), IssueError> {
+    let (Some((_, old_keys)), Some((_, new_keys))) = (read_copy(old)?, read_copy(new)?) else {
+        return Ok(());
+    };
+    if old_keys.iter().any(|key| new_keys.contains(key)) {
+        return Ok(());
+    }
+    Err(IssueError::Invalid(format!(
+        "{} has none of the keys in {}, which the archived messages need; copy that file over it",
+        new.display(),
+        old.display()
+    )))
+}
+
 /// Appends a new key, and returns the number of keys. Fails like [`create_if_missing`].
 pub(crate) fn add(certs: &Path) -> Result<usize, IssueError> {
     let text = read(certs)?.unwrap_or_default() + &generate_key();
@@ -48,11 +67,7 @@ fn copies(certs: &Path) -> [PathBuf; 2] {
 fn read(certs: &Path) -> Result<Option<String>, IssueError> {
     let mut found: Option<(PathBuf, String, Vec<String>)> = None;
     for path in copies(certs) {
-        let text = unless_missing(trunkline_text::read_trimmed_lines(&path));
-        let Some(text) = text.map_err(file_error("read", &path))? else { continue };
-        let keys = Keys::parse(text.as_bytes(), &[]);
-        let keys =
-            keys.map_err(|error| IssueError::Invalid(format!("{} {error}", path.display())))?.recipients();
+        let Some((text, keys)) = read_copy(&path)? else { continue };
         if let Some((first, ..)) = found.filter(|(.., first_keys)| *first_keys != keys) {
             return Err(IssueError::Invalid(format!(
                 "{} and {} have different keys, but all stores need the same; make the files equal",
@@ -63,6 +78,15 @@ fn read(certs: &Path) -> Result<Option<String>, IssueError> {
         found = Some((path, text, keys));
     }
     Ok(found.map(|(_, text, _)| text))
+}
+
+/// Returns the text and the public keys of one copy, or `None` if it is missing.
+fn read_copy(path: &Path) -> Result<Option<(String, Vec<String>)>, IssueError> {
+    let text = unless_missing(trunkline_text::read_trimmed_lines(path));
+    let Some(text) = text.map_err(file_error("read", path))? else { return Ok(None) };
+    let keys = Keys::parse(text.as_bytes(), &[]);
+    let keys = keys.map_err(|error| IssueError::Invalid(format!("{} {error}", path.display())))?;
+    Ok(Some((text, keys.recipients())))
 }
 
 fn write(path: &Path, text: &str) -> Result<(), IssueError> {

@@ -71,6 +71,13 @@ pub(crate) fn write(files: &Files, cluster: &Cluster, directory: &Path) -> Resul
             map.archive.iter().any(|(name, url)| previous_map.archive.get(name) != Some(url));
     }
     changes.is_archive_key_new = prepare_archive_key(&certs, previous_map.as_ref(), map)?;
+    for (name, content) in files.contents() {
+        if let Content::Credential(file) = content
+            && file.ends_with(archive_keys::FILE)
+        {
+            archive_keys::check_replacement(&directory.join(name), &certs.join(file))?;
+        }
+    }
 
     for name in previous.iter().filter(|name| !files.contents().contains_key(*name)) {
         remove(directory, name)?;

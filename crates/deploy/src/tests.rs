@@ -297,6 +297,8 @@ fn archive_can_be_added_and_its_key_is_never_replaced() {
         fs::remove_file(directory.path().join(format!("certs/{holder}/archive.key"))).unwrap();
     }
     assert!(refusal(&archiving).contains("restore it from your backup"));
+    trunkline_cli::archive_keys::create_if_missing(&directory.path().join("certs")).unwrap();
+    assert!(refusal(&archiving).contains("has none of the keys in"));
 }
 
 #[test]

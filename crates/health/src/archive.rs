@@ -98,7 +98,7 @@ fn failing(nodes: &[NodeStatus], url: &str) -> Option<Problem> {
     let summary =
         format!("{} cannot use {url}, the archive location of {datacenter}: {error}", list(&stores));
     let next_step = format!(
-        "Archiving pauses, and old messages are read from the other locations. Repair the location, or the credentials and keys of \
+        "Archiving pauses, and old messages are read from any location that works. Repair the location, or the credentials and keys of \
          the stores. `trunkline archive set` tests them. To replace the location, run `trunkline archive set {datacenter}=URL`."
     );
     Some(located(datacenter, problem(Warning, "archive_location_failing", summary, next_step)))

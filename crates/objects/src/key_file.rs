@@ -10,6 +10,7 @@ use crate::keys::Keys;
 
 const NOT_SET: &str = "archive.key-file is not set on this store; set it to the file archive.key, which \
                        `trunkline certs init` or `trunkline certs add-archive-key` creates, and restart the store";
+const UNUSABLE: &str = "archive.key-file has become missing or invalid, as the store's log shows; restore it";
 const NO_KEY_FITS: &str = "no key in archive.key-file fits; all stores need the same file, and an old key must stay \
                            in it until its objects have expired";
 
@@ -34,8 +35,14 @@ impl KeyFile {
 
 impl KeyRing for KeyFile {
     fn generate(&self) -> Result<(ObjectKey, Bytes), KeyError> {
-        let key = ObjectKey(rand::random());
-        let encrypted = self.file()?.fresh().encrypt(&key.0).expect("`parse` has encrypted to these keys");
+        let (file, key) = (self.file()?, ObjectKey(rand::random()));
+        let failures = file.failures();
+        file.reload();
+        // The previous keys may now exist only in this process, so they must encrypt no further object.
+        if file.failures() > failures {
+            return Err(KeyError(UNUSABLE.to_owned()));
+        }
+        let encrypted = file.get().encrypt(&key.0).expect("`parse` has encrypted to these keys");
         Ok((key, Bytes::copy_from_slice(&encrypted)))
     }
 
@@ -92,7 +99,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn broken_file_is_refused_at_the_start_and_ignored_later() {
+    async fn broken_file_is_refused_at_the_start_and_later_only_stops_new_objects() {
         let good = generate_key();
         let (ring, file) = load(&good);
         let ring = ring.unwrap();
@@ -103,8 +110,10 @@ mod tests {
             assert!(!error.contains("AGE-SECRET-KEY"), "{error}");
             replace(&file, broken).await;
             assert_eq!(ring.decrypt(&encrypted).unwrap().0, key.0);
-            assert!(ring.generate().is_ok());
+            assert_eq!(ring.generate().unwrap_err().0, UNUSABLE);
         }
+        replace(&file, &good).await;
+        assert!(ring.generate().is_ok());
     }
 
     #[test]

@@ -62,17 +62,18 @@ pub(crate) async fn set(
     Err(MapError::Conflict)
 }
 
+/// Removes a slash from the end of the path, so that two spellings of one place do not count as a move.
+fn normalized(url: &str) -> String {
+    let (place, options) = url.split_at(url.find('?').unwrap_or(url.len()));
+    let shorter = place.strip_suffix('/').filter(|rest| !rest.is_empty() && !rest.ends_with('/'));
+    format!("{}{options}", shorter.unwrap_or(place))
+}
+
 /// Returns the URL that `request` gives to each datacenter.
 fn requested_urls(
     map: &ClusterMap,
     request: &SetArchiveLocationsRequest,
 ) -> Result<BTreeMap<DatacenterName, String>, MapError> {
-    let normalized = |url: &str| {
-        url.strip_suffix('/')
-            .filter(|rest| !rest.is_empty() && !rest.ends_with('/'))
-            .unwrap_or(url)
-            .to_owned()
-    };
     let mut urls = BTreeMap::new();
     if !request.default_url.is_empty() {
         urls.extend(map.all_datacenters().map(|own| (own.name.clone(), normalized(&request.default_url))));
@@ -215,6 +216,15 @@ mod tests {
     fn archiving() -> ClusterMap {
         let map = MapBuilder::three_datacenters().nodes(Role::MessageStore, 2).build();
         with_locations(&map, &request("s3://all/", &[("sea", "s3://sea")]))
+    }
+
+    #[test]
+    fn trailing_slash_names_the_same_place() {
+        for (url, expected) in
+            [("s3://a/b/?endpoint=http://c/", "s3://a/b?endpoint=http://c/"), ("/a/", "/a"), ("/", "/")]
+        {
+            assert_eq!(normalized(url), expected);
+        }
     }
 
     #[test]

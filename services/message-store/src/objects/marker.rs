@@ -101,11 +101,7 @@ pub(crate) async fn run_step(
     let own_probe = probe_path(locations, request.nonce, me);
     let step = async {
         match request.step() {
-            LocationStep::ReadMarker => {
-                // The next `verify` then encrypts the marker to the current keys.
-                *location.verified.locked() = None;
-                read_marker_or_owner(locations, location).await
-            }
+            LocationStep::ReadMarker => read_marker_or_owner(locations, location).await,
             LocationStep::WriteProbe => Ok(location.put(own_probe, vec![encode(locations)?]).await?),
             LocationStep::ReadProbes => {
                 read_probes(locations, location, request.nonce, &request.writers).await
@@ -129,7 +125,9 @@ pub(crate) async fn run_step(
 
 /// Returns the stored marker, and records the outcome in `location`.
 async fn read_marker(locations: &Locations, location: &Location) -> Result<Bytes, MarkerError> {
-    let result = read(locations, location, marker_path(locations), "the marker").await;
+    let stored = read(locations, location, marker_path(locations), "the marker").await;
+    // A key ring that still decrypts may be unable to encrypt, which stops uploads too.
+    let result = stored.and_then(|stored| Ok(encode(locations).map(|_| stored)?));
     match &result {
         Ok(_) => location.set_marker_error(None),
         Err(MarkerError::Request(_)) => {}
