@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::output::{self, escape};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline archive set nyc=s3://old-nyc/prod mci=s3://old-mci/prod sea=s3://old-sea/prod
+  trunkline archive set nyc=s3://old-nyc mci=s3://old-mci sea=s3://old-sea
   # one location for all datacenters
   trunkline archive set s3://old-messages/prod
   # move the objects of sea

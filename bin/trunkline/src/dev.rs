@@ -72,7 +72,8 @@ const EXAMPLES: &str = "Examples:
   # with webhooks to this machine
   trunkline dev --allow-webhooks
   # with old messages in an object store
-  trunkline dev --archive 's3://bucket/dev?endpoint=http://127.0.0.1:8333' --archive-credentials s3.toml
+  trunkline dev --archive 's3://bucket/dev?endpoint=http://127.0.0.1:8333' \\
+    --archive-credentials s3.toml
   # a second cluster on the same machine
   trunkline dev --base-port 8100 --data /tmp/trunkline-second";
 

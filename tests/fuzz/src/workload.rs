@@ -381,14 +381,29 @@ fn change_operations(map: &ClusterMap) -> [Operation; 7] {
     ]
 }
 
-/// Returns samples of the calls that set the archive locations.
-fn location_calls(map: &ClusterMap, admin: &Node, voter: &Node, store: &Node) -> [Call; 3] {
+/// Returns samples of the calls that set the archive locations, and that stores make to archive.
+fn archive_calls(map: &ClusterMap, admin: &Node, voter: &Node, store: &Node) -> [Call; 5] {
     let (cluster, url) = (map.cluster.0, "s3://nyc".to_owned());
     let set = admin_v1::SetArchiveLocationsRequest { default_url: url.clone(), ..Default::default() };
     let forwarded = internal::MapSetArchiveLocationsRequest { cluster, request: Some(set.clone()) };
     let (datacenter, step) = ("nyc".to_owned(), internal::LocationStep::ReadMarker.into());
     let check = internal::CheckLocationRequest { cluster, datacenter, url, step, ..Default::default() };
+    let envelope = Some(internal::Envelope {
+        cluster,
+        map_version: 1,
+        node: store.id.0,
+        feature_version_max: map.features.required.0,
+        ..Default::default()
+    });
+    let upload = Some(internal::ArchiveUpload { map_version: 1, ..Default::default() });
+    let sweep = internal::ConfirmSweepRequest { envelope, ..Default::default() };
     [
+        call(
+            voter,
+            order_service::ARCHIVE,
+            &internal::ArchiveRequest { envelope, topic_id: 1 << 16, upload },
+        ),
+        call(store, internal::replication_service::CONFIRM_SWEEP, &sweep),
         call(admin, admin_service::SET_ARCHIVE_LOCATIONS, &set),
         call(voter, map_service::SET_ARCHIVE_LOCATIONS, &forwarded),
         call(store, store_change_service::CHECK_LOCATION, &check),
@@ -460,7 +475,7 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
             &internal::PollStoreRequest { cluster, with_buckets: true },
         ),
     ];
-    calls.extend(location_calls(map, &admin, &voter, &store));
+    calls.extend(archive_calls(map, &admin, &voter, &store));
     for operation in change_operations(map) {
         let request = admin_v1::ChangeClusterRequest { operation: Some(operation), ..Default::default() };
         calls.push(call(&admin, admin_service::CHANGE_CLUSTER, &request));

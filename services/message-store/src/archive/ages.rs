@@ -31,17 +31,19 @@ pub(super) async fn read(
     let _permit = rpc.acquire_disk_permit().await?;
     // Restored messages count as new, as they do for retention.
     let (times, marks) = (CommitTimes::new(&*rpc.storage, partition.topic, MessageId(0)), policy.marks());
+    // A message that a wrong clock has dated in the future must not hold back the later ones.
+    let time_of = |id| times.corrected_time_of(id, partition.ids.end);
     let mut commit_times = Marks {
-        oldest: times.time_of(marks.oldest).await?,
-        small_object: times.time_of(marks.small_object).await?,
+        oldest: time_of(marks.oldest).await?,
+        small_object: time_of(marks.small_object).await?,
         full_object: None,
         over_limit: None,
     };
     if let Some(id) = marks.full_object {
-        commit_times.full_object = Some(times.time_of(id).await?);
+        commit_times.full_object = Some(time_of(id).await?);
     }
     if let Some(id) = marks.over_limit {
-        commit_times.over_limit = Some(times.time_of(id).await?);
+        commit_times.over_limit = Some(time_of(id).await?);
     }
     let aged_below = match policy.aged_until_ms(rpc.ctx.process.wall_clock_ms()) {
         Some(ms) if commit_times.oldest <= ms => times.first_at(ms + 1, partition.ids.clone()).await?,
@@ -96,6 +98,8 @@ impl CachedAges {
         let (now, basis) = (Instant::now(), Basis::new(partition, policy));
         let wait =
             policy.next_aging_ms(&ages, now_ms).map_or(CACHED_MAX, |ms| Duration::from_millis(ms - now_ms));
+        // With correct clocks, every message is old enough after this time.
+        let wait = wait.min(policy.time_until_due_max());
         let is_due = policy.due(Some(&ages), MessageId::MAX, now_ms).is_some();
         let due_since =
             earlier.filter(|earlier| earlier.basis == basis).and_then(|earlier| earlier.due_since);

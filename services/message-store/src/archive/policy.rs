@@ -183,6 +183,11 @@ impl<'a> Policy<'a> {
         times.map(|ms| ms.saturating_add(age_ms)).filter(|ms| *ms > now_ms).min()
     }
 
+    /// Returns the time after its commit by which a message is due because of its age, if there are enough.
+    pub(super) fn time_until_due_max(&self) -> Duration {
+        self.age_ms.map_or(Duration::MAX, |age_ms| Duration::from_millis(age_ms.saturating_add(self.wait_ms)))
+    }
+
     /// Returns when the oldest message has become eligible, or will.
     fn eligible_since_ms(&self, times: &Marks<u64>) -> Option<u64> {
         let by_age = self.age_ms.map(|age_ms| times.oldest.saturating_add(age_ms));

@@ -291,6 +291,16 @@ impl<'a> CommitTimes<'a> {
         Ok(found)
     }
 
+    /// Like [`Self::time_of`], but if a row below `end` proves that time too late, returns the time of a later message instead.
+    pub(crate) async fn corrected_time_of(&self, id: MessageId, end: MessageId) -> Result<u64, StorageError> {
+        let (own_ms, last_ms) = (self.time_of(id).await?, self.time_of(end.saturating_sub(1)).await?);
+        if own_ms <= last_ms || id >= end {
+            return Ok(own_ms);
+        }
+        let later = bisect(id..end, &|id| self.lookup(id), |ms| ms <= last_ms).await?;
+        self.time_of(later).await
+    }
+
     /// See [`first_at`].
     pub(crate) async fn first_at(
         &self,
@@ -377,6 +387,19 @@ mod tests {
         let storage = disk_with((1..).zip([100, 9_200, 9_300, 9_400, 9_500, 600, 700])).await;
         for (at_ms, expected) in [(100, 1), (150, 2), (600, 2), (601, 7), (701, 8)] {
             assert_eq!(first_at(&storage, TOPIC, at_ms, 1..8).await, expected, "{at_ms}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn later_row_corrects_a_time_from_a_wrong_clock() {
+        let storage = disk_with((1..).zip([100, 9_200, 9_300, 600, 700])).await;
+        let times = CommitTimes::new(&storage, TOPIC, MessageId(0));
+        for (id, end, expected) in [(1, 6, 100), (2, 6, 600), (3, 6, 600), (5, 6, 700), (2, 4, 9_200)] {
+            assert_eq!(
+                times.corrected_time_of(MessageId(id), MessageId(end)).await.unwrap(),
+                expected,
+                "{id}"
+            );
         }
     }
 
