@@ -164,7 +164,7 @@ async fn resize_moves_the_rows_and_counts_no_archived_bytes() {
     let (mut cluster, topic) = start().await;
     archive(&cluster, topic, 1..101).await;
     wait_for_size(&cluster, topic, 100, 100 * stored_size(BODY_BYTES)).await;
-    assert_eq!(Vec::from_iter(cluster.poll(NYC).await.buckets.iter().map(|bucket| bucket.bytes)), [0]);
+    assert_eq!(cluster.poll(NYC).await.buckets, [], "a bucket without local bytes is omitted");
     cluster.groups.drop_events();
     cluster.start_change(cluster.placement("nyc", |_| vec![1, 3])).await;
     cluster.advance_to(Some(Phase::Drain)).await;
