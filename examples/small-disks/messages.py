@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-import confluent_kafka
+import confluent_kafka  # type: ignore[import-not-found, unused-ignore]
 import trunkline
 
 TOPIC = "history"

@@ -3,6 +3,9 @@
 The location is a SeaweedFS server behind a proxy that adds 50 ms to each request.
 """
 
+# The harness is test code, which the type checker does not read.
+# mypy: disable-error-code="import-not-found", allow-subclassing-any
+
 import contextlib
 import json
 import os
@@ -11,10 +14,14 @@ import statistics
 import subprocess
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any, Self
 
 from harness.archive import SHORT_LOCAL_RETENTION, archive_flags, archive_status, wait_archived
-from harness.client import MIB, wait_until
+from harness.client import MIB, Client, wait_until
 from harness.cluster import Dev, file_sizes
 from harness.measurement import MB, PATIENCE, Stores, log, payload, run_benchmark
 from harness.object_store import Seaweed, SlowProxy, location_url, new_prefix, write_credentials
@@ -31,22 +38,20 @@ REQUIRED_LOAD = "--rate 723 --size 5kB --vary-size --topics 5000 --polling 10 --
 class OneStore(Stores):
     ROLES = {kind: role for kind, role in Stores.ROLES.items() if kind != "store2"}
 
-    def launch(self, location, credentials, *flags):
-        self.cli_without_cluster("certs", "init", "--cluster", "test", "--dir", self.directory / "keys")
+    def launch(self, location: str, credentials: Path, *flags: str) -> Self:
+        command = [self.binary, "certs", "init", "--cluster", "test", "--dir", self.directory / "keys"]
+        subprocess.run(command, capture_output=True, check=True)
         settings = f'[archive]\nkey-file = "{self.directory}/keys/message-store/archive.key"\ncredentials-file = "{credentials}"\n'
         self.store_flags = [*FLAGS, *flags]
         super().launch(["nyc"], settings)
         self.cli("archive", "set", location)
         return self
 
-    def cli_without_cluster(self, *arguments):
-        subprocess.run([self.binary, *arguments], capture_output=True, check=True)
-
-    def start(self, *names, env=None):
+    def start(self, *names: str, env: dict[str, str] | None = None) -> None:
         self.flags[STORE] = self.store_flags
         super().start(*names, env=env)
 
-    def clear_caches(self):
+    def clear_caches(self) -> None:
         self.stop(STORE)
         os.sync()
         for path in file_sizes(self.data(STORE)):
@@ -56,11 +61,11 @@ class OneStore(Stores):
         self.wait_complete(STORE)
 
 
-def fill(client, count, size=SIZE, batch=BATCH):
+def fill(client: Client, count: int, size: int = SIZE, batch: int = BATCH) -> Client:
     """Pushes `count` messages to a topic that stays local until `archive` is called."""
     wait_until(lambda: client.CreateTopic(options={"keep_local": True}))
 
-    def push(first):
+    def push(first: int) -> None:
         client.push(*(payload(0, number, size) for number in range(first, min(first + batch, count))))
 
     with ThreadPoolExecutor(16) as pool:
@@ -68,28 +73,29 @@ def fill(client, count, size=SIZE, batch=BATCH):
     return client
 
 
-def start_archiving(client):
+def start_archiving(client: Client) -> None:
     client.update_topic(keep_local=False, **SHORT_LOCAL_RETENTION)
 
 
-def archive(client, count):
+def archive(client: Client, count: int) -> Client:
     start_archiving(client)
     wait_archived(client, count, PATIENCE)
     return client
 
 
-def replay(client, count):
+def replay(client: Client, count: int) -> float:
     """Reads the messages in order, and returns the seconds that it took."""
     began, next_id = time.monotonic(), 1
     while next_id <= count:
-        next_id = wait_until(lambda: client.Read(from_=next_id, max_messages=1000), PATIENCE).next
+        next_id = wait_until(partial(client.Read, from_=next_id, max_messages=1000), PATIENCE).next
     return time.monotonic() - began
 
 
-def measure_reads(cluster, proxy, count):
+def measure_reads(cluster: OneStore, proxy: SlowProxy, count: int) -> dict[str, float]:
     local, archived = (fill(cluster.client(topic=topic), count) for topic in ("local", "archived"))
     archive(archived, count)
-    rates, fetched, latencies = {local: [], archived: []}, [], []
+    rates: dict[Client, list[float]] = {local: [], archived: []}
+    fetched, latencies = [], []
     for _ in range(ROUNDS):
         for client in rates:
             cluster.clear_caches()
@@ -114,26 +120,26 @@ def measure_reads(cluster, proxy, count):
     }
 
 
-def footprint(cluster, count, size):
+def footprint(cluster: OneStore, count: int, size: int) -> tuple[int, int, int]:
     """Archives messages, and returns the number of objects, and the store's memory and index after a restart."""
     archive(fill(cluster.client(), count, size, batch=10), count)
-    wait_until(lambda: cluster.metric(STORE, "storage_live_bytes") < MIB or time.sleep(1), PATIENCE)
+    wait_until(lambda: cluster.metric(STORE, "storage_live_bytes") < MIB, PATIENCE)
     cluster.clear_caches()
     index = sum(size for path, size in file_sizes(cluster.data(STORE)).items() if path.suffix == ".sst")
     return int(archive_status(cluster)["objects"]), cluster.peak_memory(STORE), index
 
 
-def measure_interference(cluster, count):
+def measure_interference(cluster: Dev, count: int) -> dict[str, float]:
     """Applies the required load alone, and then while one partition is archived and another one is replayed."""
     replayed, old = archive(fill(cluster.client(topic="replayed"), count), count), fill(cluster.client(topic="old"), count)
 
-    def apply_load():
+    def apply_load() -> Any:
         command = [cluster.binary, "bench", *REQUIRED_LOAD.split(), "--json"]
         return json.loads(subprocess.run(command, env=cluster.cli_env(), stdout=subprocess.PIPE, timeout=PATIENCE).stdout)
 
     alone, ended = apply_load(), threading.Event()
 
-    def replay_until_the_end():
+    def replay_until_the_end() -> None:
         while not ended.is_set():
             replay(replayed, count)
 
@@ -148,12 +154,12 @@ def measure_interference(cluster, count):
     return {f"{call} p99, relative to the load alone": contended[call]["p99Ms"] / alone[call]["p99Ms"] for call in ("push", "pop")}
 
 
-def run(seaweed, scale):
+def run(seaweed: Seaweed, scale: float) -> dict[str, dict[str, float]]:
     count, credentials = int(FULL_COUNT * scale), seaweed.directory / "s3.toml"
     write_credentials(credentials)
 
     @contextlib.contextmanager
-    def new(kind, name):
+    def new(kind: type, name: str) -> Iterator[Any]:
         log(f"Starting the cluster for {name}")
         (seaweed.directory / name).mkdir()
         with kind(seaweed.directory / name) as cluster:
@@ -169,7 +175,7 @@ def run(seaweed, scale):
             with new(OneStore, name) as cluster:
                 cluster.launch(location_url(new_prefix(), proxy.address), credentials, *archive_flags({"object-bytes": "1MiB"}))
                 footprints.append(footprint(cluster, count * factor // 10, 2 * SIZE // factor))
-        for measure, few, many in zip(("objects", "memory", "index size"), *footprints):
+        for measure, few, many in zip(("objects", "memory", "index size"), *footprints, strict=True):
             values[f"{measure} at ten times the messages, relative"] = many / few
         log(values)
         with new(Dev, "load") as cluster:

@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn ambiguous_or_invalid_arguments_are_rejected() {
-        for arguments in ["nyc s3://a", "s3://a s3://b", "nyc=s3://a nyc=s3://b", "s3://a?regoin=b"] {
+        for arguments in ["nyc s3://a", "s3://a s3://b", "nyc=s3://a nyc=s3://b", "s3://a?zone=b"] {
             assert!(matches!(parsed(arguments), Err(Failure::Usage(_))), "{arguments}");
         }
     }

@@ -78,7 +78,7 @@ mod tests {
             ("s3://bucket:9000/a", "the option endpoint"),
             ("s3://id:hunter2@bucket/a", "user name or password"),
             ("s3://id:hun?ter2@bucket/a", "port"),
-            ("s3://bucket/a?regoin=b", "\"regoin\" is unknown; s3:// has region, endpoint"),
+            ("s3://bucket/a?zone=b", "\"zone\" is unknown; s3:// has region, endpoint"),
             ("s3://bucket/a?secret_access_key=hunter2", "\"secret_access_key\" is unknown"),
             ("s3://bucket/a?hunter2", "NAME=VALUE"),
             ("s3://bucket/a?region=a&region=b", "region is given twice"),

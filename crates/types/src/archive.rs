@@ -228,7 +228,7 @@ mod tests {
         for other in [
             format!("{path}#1"),
             format!("{path}-1"),
-            path.replace("0005/0", "0006/0"),
+            path.replacen("/0005/", "/0006/", 1),
             path.replace("/000000000000003", "/3"),
             name().path(ClusterId(0xac)),
         ] {

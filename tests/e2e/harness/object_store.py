@@ -37,7 +37,8 @@ class Seaweed(Cluster):
         ports = {f"{part}.port{kind}": next(self.ports) for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")}
         self.address = f"127.0.0.1:{ports['s3.port']}"
         command = [program("weed"), "server", "-s3", f"-dir={self.directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
-        command += ["-s3.port.iceberg=0", "-master.telemetry=false", "-master.volumeSizeLimitMB=1024", "-volume.max=64", "-volume.minFreeSpace=0"]
+        command += ["-s3.port.iceberg=0", "-master.telemetry=false", "-master.volumeSizeLimitMB=1024"]
+        command += ["-volume.max=64", "-volume.minFreeSpace=0"]
         self.spawn("weed", command + [f"-{name}={port}" for name, port in ports.items()], CREDENTIALS)
         wait_until(lambda: self.request("PUT", check=False).returncode == 0, 2 * TIMEOUT)
         return self

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | [`verdict`] | Decides whether an object is garbage. |
 //! | [`view`] | Reads the worker's state of the partitions. |
-//! | [`peers`] | Asks other stores for their judgement, and answers them. |
+//! | [`peers`] | Asks other stores for their judgment, and answers them. |
 //! | [`listing`] | Compares one bucket's folder with the rows, and deletes the garbage. |
 //! | [`repair`] | Copies and samples objects, and restores the marker. |
 //! | [`abandoned`] | Decides when to use up the serial of an upload that was never committed. |

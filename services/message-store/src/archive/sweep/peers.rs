@@ -1,4 +1,4 @@
-//! Asks other stores for their judgement before a deletion, a takeover or the restoration of a marker, and answers them.
+//! Asks other stores for their judgment before a deletion, a takeover or the restoration of a marker, and answers them.
 
 use std::time::Duration;
 
