@@ -112,6 +112,7 @@ quota delete --prefix NAME.
 !probe --dc NAME
 !bench --dc NAME
 scrub --status
+archive set
 upgrade status
 upgrade finalize
 commit-time confirm

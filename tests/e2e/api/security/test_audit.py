@@ -247,7 +247,7 @@ def test_no_log_contains_a_secret_or_a_payload(secured, tenant):
 
     texts += [path.read_text() for pattern in ("*.log", "*.audit") for path in secured.directory.glob(pattern)]
     signatures = [credential.token.split(".")[2][:40] for credential in (*credentials, secured.admin())]
-    keys = [path.read_text().splitlines()[2] for path in secured.directory.rglob("*.key")]
+    keys = [path.read_text().splitlines()[1 if path.name == "archive.key" else 2] for path in secured.directory.rglob("*.key")]
     payload_forms = [payload, payload.encode().hex(), str(list(payload.encode()))[1:-1]]
     assert " DEBUG " in secured.log("nyc-front")
     assert not [secret for secret in signatures + keys + payload_forms if any(secret in text for text in texts)]
