@@ -92,7 +92,7 @@ def finalize(cluster):
 
 
 def archive_everything(cluster):
-    """Turns archiving on for all topics, except those whose check retries a Kafka batch."""
+    """Turns archiving on for all topics, except unfinished imports and those whose check retries a Kafka batch."""
     stores, location = [name for name in cluster.listen if "store" in name], cluster.directory / "archive"
     for store in stores:
         cluster.flags[store] += [f"--set=archive.key-file={cluster.certs.path}/message-store/archive.key"]
@@ -102,7 +102,7 @@ def archive_everything(cluster):
     wait_until(lambda: cluster.cli("archive", "set", location, check=False).returncode == 0)
     client = cluster.client()
     for topic in client.ListTopics().topics:
-        if not topic.name.endswith("offsets"):
+        if not topic.name.endswith(("offsets", "imports")):
             client.using(topic=topic.name).update_topic(**SHORT_LOCAL_RETENTION)
     wait_until(lambda: int((status := archive_status(cluster))["objects"]) > 10 and status["backlogBytes"] == "0", 2 * TIMEOUT)
 
