@@ -6,7 +6,7 @@ import tarfile
 import tomllib
 
 import pytest
-from harness.archive import SHORT_LOCAL_RETENTION, archive_flags, archive_status
+from harness.archive import QUICK, SHORT_LOCAL_RETENTION, archive_flags, archive_status
 from harness.client import TIMEOUT, payloads, wait_until
 from harness.cluster import DATACENTERS, ROOT
 from fixture import BASE_PORT, DIRECTORY, EXPORTED, FEATURES, FIXTURES, LATE_FEATURES, PREFIXES, FixtureCluster, describe_policy, describe_topic
@@ -96,7 +96,7 @@ def archive_everything(cluster):
     stores, location = [name for name in cluster.listen if "store" in name], cluster.directory / "archive"
     for store in stores:
         cluster.flags[store] += [f"--set=archive.key-file={cluster.certs.path}/message-store/archive.key"]
-        cluster.flags[store] += archive_flags()
+        cluster.flags[store] += archive_flags(QUICK | {"disk-fill-percent": 100})
     cluster.restart(*stores)
     location.mkdir()
     wait_until(lambda: cluster.cli("archive", "set", location, check=False).returncode == 0)
