@@ -6,7 +6,7 @@ import tarfile
 import tomllib
 
 import pytest
-from harness.archive import QUICK, SHORT_LOCAL_RETENTION, archive_flags, archive_status
+from harness.archive import archive_flags, archive_status
 from harness.client import TIMEOUT, payloads, wait_until
 from harness.cluster import DATACENTERS, ROOT
 from fixture import BASE_PORT, DIRECTORY, EXPORTED, FEATURES, FIXTURES, LATE_FEATURES, PREFIXES, FixtureCluster, describe_policy, describe_topic
@@ -92,18 +92,18 @@ def finalize(cluster):
 
 
 def archive_everything(cluster):
-    """Turns archiving on for all topics, except unfinished imports and those whose check retries a Kafka batch."""
+    """Turns archiving on. A fixture's messages are old enough. The topics whose check retries a Kafka batch stay local."""
     stores, location = [name for name in cluster.listen if "store" in name], cluster.directory / "archive"
     for store in stores:
         cluster.flags[store] += [f"--set=archive.key-file={cluster.certs.path}/message-store/archive.key"]
-        cluster.flags[store] += archive_flags(QUICK | {"disk-fill-percent": 100})
+        cluster.flags[store] += archive_flags()
     cluster.restart(*stores)
+    client = cluster.client()
+    for topic in wait_until(client.ListTopics).topics:
+        if topic.name.endswith("offsets"):
+            wait_until(lambda: client.using(topic=topic.name).update_topic(keep_local=True))
     location.mkdir()
     wait_until(lambda: cluster.cli("archive", "set", location, check=False).returncode == 0)
-    client = cluster.client()
-    for topic in client.ListTopics().topics:
-        if not topic.name.endswith(("offsets", "imports")):
-            client.using(topic=topic.name).update_topic(**SHORT_LOCAL_RETENTION)
     wait_until(lambda: int((status := archive_status(cluster))["objects"]) > 10 and status["backlogBytes"] == "0", 2 * TIMEOUT)
 
 
