@@ -20,7 +20,7 @@ use crate::archive::error::UploadError;
 use crate::disk::selection::stored_bytes_from;
 use crate::mailbox::input::LocalPartition;
 
-/// What an object has for some consecutive IDs.
+/// The content of consecutive IDs in an object: one batch, or a range without records.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "almost all are batches")]
 pub(super) enum Content {

@@ -141,7 +141,7 @@ async fn use_normally(client: &Client, history: &mut History) {
     sleep(SETTLE).await;
 }
 
-/// Archives the messages so far, and pushes more, whose upload may be under way at the loss.
+/// Archives the existing messages, and pushes more. Their upload may still be running when the datacenters are lost.
 async fn archive(world: &World, cluster: &Cluster, client: &Client, history: &mut History) {
     let options = TopicOptions { local_retention_age: LOCAL_RETENTION.try_into().ok(), ..Default::default() };
     update_topic(client, TOPIC, options).await.expect("there are no faults");

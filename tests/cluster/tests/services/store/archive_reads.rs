@@ -476,7 +476,7 @@ async fn scans_of_old_backlogs_repeat_no_request_and_do_not_wait_for_a_slow_loca
     location.set_outage_of(Request::Get, Some(Outage::Hang));
     let started = Instant::now();
     for _ in 0..10 {
-        // Of the 28 new backlogs, the first two can start in a block that is cached.
+        // This scan adds 28 backlogs. Up to two of them get their commit time from a cached block, without a GET.
         let unknown = scan(1..513).await;
         assert!((26..=28).contains(&unknown), "{unknown} backlogs lack their times");
     }
