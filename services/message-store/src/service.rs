@@ -110,8 +110,7 @@ impl StoreService for Server {
         match cold::locate(rpc, log).await? {
             Some(location) => {
                 let earliest = rpc.repairer.earliest(TopicId(request.topic_id)).await;
-                let RpcContext { storage, handle, .. } = rpc;
-                cold::resolve(&**storage, handle, &self.comparisons, &request, location, earliest).await
+                cold::resolve(rpc, &self.comparisons, &request, location, earliest).await
             }
             None => Ok(ResolveResponse::default()),
         }

@@ -20,6 +20,7 @@ from harness.archive import archive_status
 from harness.cluster import DATACENTERS, ROOT
 from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
 from group_workload import GroupWorkload
+from kafka_workload import TOPIC as KAFKA_TOPIC
 from kafka_workload import KafkaWorkload
 from machines import JOURNAL_SETTINGS, SETTINGS, STATEFUL, CommandError, Machines
 from supervisor import Supervisor
@@ -157,8 +158,7 @@ def main():
             machines.start_archiving()
         run = Run(machines, arguments.seed)
         if machines.archives:
-            # Kafka's topics keep the default, because a retry of an archived batch is rejected.
-            machines.archive_topics(run.workload.topics)
+            machines.archive_topics([*run.workload.topics, KAFKA_TOPIC])
         run.execute(rolling_upgrade.RollingUpgrade(run, old).execute if old else lambda: run.inject_rounds(arguments.minutes))
         if machines.archives:
             archived = archive_status(machines)

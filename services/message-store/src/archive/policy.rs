@@ -19,8 +19,7 @@ use crate::options::ArchiveOptions;
 
 /// A remainder waits for as long as the local retention, but at most for this time.
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// Messages below this age stay on a short disk until it is nearly full. Most reads are for them, and a Kafka producer's retry
-/// is recognized only while its original is local.
+/// Messages below this age stay on a short disk until it is nearly full. Most reads are for them.
 const RECENT: Duration = Duration::from_secs(600);
 /// A size limit removes whole objects, so an object holds at most the limit divided by this number.
 const OBJECTS_PER_LIMIT: u64 = 64;

@@ -29,7 +29,7 @@ use crate::objects::marker;
 
 /// The number of objects of one partition that are being built or written at a time.
 const PIPELINE_OBJECTS: usize = 3;
-/// An object ends at this many aborted and lost ranges, which keeps its footer below 1 MiB.
+/// An object ends at this many ranges in its footer, which keeps that at about 1 MiB.
 const RANGES_MAX: usize = 32_000;
 /// The pauses between the attempts to write one object to one location.
 const PUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(20));

@@ -3,6 +3,7 @@
 //! A block has about [`BLOCK_BYTES`] of whole batches, or one chunk of a large payload. A store's row has the hash of the footer,
 //! and the footer has the key that authenticates each block and its position. A reader thus verifies every byte that it uses.
 
+mod producers;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -11,6 +12,7 @@ mod writer;
 use aws_lc_rs::digest::{SHA256, digest};
 use trunkline_types::archive::ObjectDigest;
 
+pub(crate) use self::producers::ProducerIndex;
 pub(crate) use self::reader::{Block, BlockInfo, ObjectReader};
 pub(crate) use self::writer::ObjectWriter;
 pub(crate) use super::encryption::DecodeError;

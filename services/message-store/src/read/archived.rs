@@ -4,10 +4,11 @@
 //! meanwhile. An object can be deleted after its lookup, so a failed read looks up its row again.
 //!
 //! [`messages`] returns batches, [`times`] finds commit times and timestamps, and [`payloads`] returns large payloads. [`backlog`]
-//! describes a backlog without making its caller wait for an object store.
+//! describes a backlog without making its caller wait for an object store. [`originals`] finds the records that a retry repeats.
 
 pub(crate) mod backlog;
 pub(super) mod messages;
+pub(super) mod originals;
 pub(crate) mod payloads;
 pub(super) mod times;
 

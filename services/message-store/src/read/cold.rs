@@ -15,7 +15,7 @@ use crate::disk::{keys, rows};
 use crate::error::{RepairError, StoreError};
 use crate::mailbox::WorkerHandle;
 use crate::mailbox::input::{LogLocation, ReadInput, ReadLookup};
-use crate::read::duplicates::{Comparisons, Location};
+use crate::read::duplicates::{ArchiveComparison, Comparisons, Location};
 use crate::read::lookup::{cold_rows, read_limits};
 use crate::repair::Repairer;
 use crate::rpc_context::RpcContext;
@@ -188,14 +188,13 @@ pub(crate) async fn locate_closed(
 /// Returns the state of a record according to this store's disk, and the number of records from there on that share it.
 /// `earliest` is the first ID of the topic's own log, or `None` if the topic is unknown or deleted.
 pub(crate) async fn resolve(
-    storage: &dyn Storage,
-    handle: &WorkerHandle,
+    rpc: &RpcContext,
     comparisons: &Comparisons,
     request: &ResolveRequest,
     location: LogLocation,
     earliest: Option<MessageId>,
 ) -> Result<ResolveResponse, StoreError> {
-    let seq = Sequence(request.sequence);
+    let (storage, handle, seq) = (&*rpc.storage, &rpc.handle, Sequence(request.sequence));
     // A log is durable and closed only at the ends of batches, so those states hold for all requested records.
     let mut response = ResolveResponse {
         beyond_end: location.closed.is_some_and(|end| seq >= end),
@@ -223,8 +222,10 @@ pub(crate) async fn resolve(
                 resolve_duplicates(storage, handle, run.topic, key, earliest.is_some(), &mut response)
                     .await?;
             if key.producer.is_kafka() && response.expired {
-                // Nothing shows that these are the same records, and a success would drop them if they are not.
-                response.differs = true;
+                let duplicate = (location.log, seq);
+                let comparison =
+                    comparisons.compare_with_archive(rpc, duplicate, (run.topic, key), response.count);
+                describe_archive_comparison(&mut response, Box::pin(comparison).await?);
             } else if let Some(original) = original.filter(|_| key.producer.is_kafka()) {
                 if response.on_disk
                     && seq < location.durable
@@ -252,6 +253,20 @@ pub(crate) async fn resolve(
         );
     }
     Ok(response)
+}
+
+/// Completes the `response` for a Kafka producer's duplicates whose originals have left the disk.
+fn describe_archive_comparison(response: &mut ResolveResponse, comparison: Option<ArchiveComparison>) {
+    match comparison {
+        Some(ArchiveComparison::Found(id, compared)) => {
+            (response.message_id, response.differs, response.count) =
+                (id.0, compared.differs, compared.count);
+        }
+        // Nothing shows that these are the same records, and a success would drop them if they are not.
+        Some(ArchiveComparison::NoOriginal) => response.differs = true,
+        // The caller must wait for a replica that can compare them.
+        None => (response.message_id, response.expired) = (0, false),
+    }
 }
 
 /// Like [`read_ordered_run`], and flushes the worker's writes if the row is missing. The producer can learn an ID before its

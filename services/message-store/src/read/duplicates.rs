@@ -8,12 +8,14 @@ use lru::LruCache;
 use tokio::sync::Semaphore;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::Storage;
-use trunkline_types::{MutexExt as _, Sequence};
+use trunkline_types::{MessageId, MutexExt as _, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::StoredBatch;
 
 use crate::disk::rows;
 use crate::error::StoreError;
+use crate::read::archived::originals::Searches;
+use crate::rpc_context::RpcContext;
 
 /// The maximum number of concurrent comparisons. Each holds two batches in memory.
 const RUNNING_MAX: usize = 8;
@@ -34,16 +36,30 @@ pub(super) struct Compared {
     pub(super) differs: bool,
 }
 
+/// The result of comparing records whose originals have left the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ArchiveComparison {
+    /// The first original has this ID.
+    Found(MessageId, Compared),
+    /// The first original has expired, or was restored.
+    NoOriginal,
+}
+
 /// Limits a store's comparisons, and caches their results, because a push server repeats `Resolve` while replicas are slow.
 pub(crate) struct Comparisons {
     /// Separate from the permits of other disk reads, because replays hold those while they yield to other work.
     permits: Semaphore,
     results: Mutex<LruCache<(Location, Location, u32), Compared>>,
+    searches: Searches,
 }
 
 impl Comparisons {
     pub(crate) fn new() -> Self {
-        Self { permits: Semaphore::new(RUNNING_MAX), results: Mutex::new(LruCache::sparse(RESULTS_MAX)) }
+        Self {
+            permits: Semaphore::new(RUNNING_MAX),
+            results: Mutex::new(LruCache::sparse(RESULTS_MAX)),
+            searches: Searches::new(),
+        }
     }
 
     /// Compares up to `count` records from `duplicate` on with those from `original` on, as far as the batch of `original`
@@ -71,6 +87,24 @@ impl Comparisons {
         }
         Ok(compared)
     }
+
+    /// Like [`Self::compare`], with the archived records of `topic` from the deduplication key `key` on. Fails while those are
+    /// being loaded.
+    pub(super) async fn compare_with_archive(
+        &self,
+        rpc: &RpcContext,
+        duplicate: Location,
+        (topic, key): (TopicId, ProducerSeq),
+        count: u32,
+    ) -> Result<Option<ArchiveComparison>, StoreError> {
+        let Some(old) = self.searches.find(rpc, topic, key).await? else {
+            return Ok(Some(ArchiveComparison::NoOriginal));
+        };
+        let _permit = self.permits.acquire().await.expect("never closed");
+        let Some((new, new_from)) = read_batch(&*rpc.storage, duplicate).await? else { return Ok(None) };
+        let compared = compare_records((&new, new_from), (&old.batch, old.offset), count.min(old.count))?;
+        Ok(Some(ArchiveComparison::Found(old.first_id, compared)))
+    }
 }
 
 async fn compare_on_disk(
@@ -79,14 +113,22 @@ async fn compare_on_disk(
     original: Location,
     count: u32,
 ) -> Result<Option<Compared>, StoreError> {
-    let read = |(log, seq): Location| rows::first_row(storage, log, rows::possible_keys(seq));
-    let Some((_, Some(new))) = read(duplicate).await? else { return Ok(None) };
-    let Some((_, Some(old))) = read(original).await? else { return Ok(None) };
-    if new.first > duplicate.1 || old.first > original.1 {
+    let Some((new, new_from)) = read_batch(storage, duplicate).await? else { return Ok(None) };
+    let Some((old, old_from)) = read_batch(storage, original).await? else { return Ok(None) };
+    Ok(Some(compare_records((&new, new_from), (&old, old_from), count)?))
+}
+
+/// Returns the batch of a record, and the record's offset in it. Returns `None` if the batch is corrupt or has been purged.
+async fn read_batch(
+    storage: &dyn Storage,
+    (log, seq): Location,
+) -> Result<Option<(StoredBatch, u32)>, StoreError> {
+    let row = rows::first_row(storage, log, rows::possible_keys(seq)).await?;
+    let Some(batch) = row.and_then(|(_, batch)| batch).filter(|batch| batch.first <= seq) else {
         return Ok(None);
-    }
-    let (new_from, old_from) = (new.offset_of(duplicate.1), old.offset_of(original.1));
-    Ok(Some(compare_records((&new.stored, new_from), (&old.stored, old_from), count)?))
+    };
+    let offset = batch.offset_of(seq);
+    Ok(Some((batch.stored, offset)))
 }
 
 /// Compares up to `count` records of two batches, each from the given offset on. Only keys and values count, because a retry

@@ -9,7 +9,7 @@ from harness.archive import SHORT_LOCAL_RETENTION, archive_flags, archive_status
 from harness.client import MIB, RECORD, TIMEOUT, ids, payloads, seconds, wait_until
 from harness.cluster import Dev
 from harness.kafka.libraries import Consumer
-from harness.kafka.wire import EARLIEST, Record, connect, values
+from harness.kafka.wire import EARLIEST, Record, batch, connect, values
 from harness.web import Web, take
 from kafka_api.test_transaction_readers import Writer
 from test_backup import fetch
@@ -77,6 +77,19 @@ def test_seeks_find_the_same_messages(cluster, topic):
         archive(cluster, topic, 4)
         wait_archived(client, 4)
         assert search() == local and local[0] == [0, 2, -1, 2]
+
+
+def test_kafka_retry_gets_the_offset_of_its_archived_original(cluster, topic):
+    with connect(cluster) as broker:
+        assert broker.create(topic) == "NONE"
+        for producer, sequence, records in [(7, 0, [b"a"]), (8, 0, [b"b"]), (7, 1, [b"c", b"d"])]:
+            assert broker.produce(topic, batch(records, "none", producer, 0, sequence)).error_code == "NONE"
+    archive(cluster, topic, 4)
+    with connect(cluster, "sea") as broker:
+        retried = broker.produce(topic, batch([b"c", b"d"], "none", 7, 0, 1))
+        assert (retried.error_code, retried.base_offset) == ("NONE", 2)
+        assert broker.produce(topic, batch([b"new"], "none", 8, 0, 0)).error_code == "OUT_OF_ORDER_SEQUENCE_NUMBER"
+        assert broker.offset(topic).offset == 4
 
 
 def test_aborted_records_stay_hidden(cluster, topic):

@@ -92,16 +92,12 @@ def finalize(cluster):
 
 
 def archive_everything(cluster):
-    """Turns archiving on. A fixture's messages are old enough. The topics whose check retries a Kafka batch stay local."""
+    """Turns archiving on. A fixture's messages are old enough."""
     stores, location = [name for name in cluster.listen if "store" in name], cluster.directory / "archive"
     for store in stores:
         cluster.flags[store] += [f"--set=archive.key-file={cluster.certs.path}/message-store/archive.key"]
         cluster.flags[store] += archive_flags()
     cluster.restart(*stores)
-    client = cluster.client()
-    for topic in wait_until(client.ListTopics).topics:
-        if topic.name.endswith("offsets"):
-            wait_until(lambda: client.using(topic=topic.name).update_topic(keep_local=True))
     location.mkdir()
     wait_until(lambda: cluster.cli("archive", "set", location, check=False).returncode == 0)
     wait_until(lambda: int((status := archive_status(cluster))["objects"]) > 10 and status["backlogBytes"] == "0", 2 * TIMEOUT)

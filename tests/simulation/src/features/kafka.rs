@@ -133,13 +133,6 @@ impl Kafka {
         }
         for correlation_id in in_flight {
             let result = only(connection.receive::<ProduceRequest>(correlation_id).await?.topics)?;
-            // A retry cannot be compared with an original that is archived. The last checks require that original in the log.
-            if result.error_code == ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER
-                && self.clients.oracle.archived_below(TOPIC) > 0
-            {
-                producer.offsets.borrow_mut().push(-1);
-                continue;
-            }
             succeeded(result.error_code)?;
             producer.offsets.borrow_mut().push(result.base_offset);
         }

@@ -9,7 +9,7 @@ use trunkline_types::archive::ArchivedObject;
 use trunkline_types::{IntervalSet, MessageId, TopicId};
 use trunkline_wire::internal::{ArchivedBatch, BatchBlock, ObjectIndex};
 
-use super::footer_digest;
+use super::{ProducerIndex, footer_digest};
 use crate::objects::encryption::{DecodeError, ObjectCipher};
 
 /// An upper bound on the memory of a cipher, with its encrypted key.
@@ -44,6 +44,7 @@ pub(crate) struct ObjectReader {
     blocks: Vec<BlockInfo>,
     aborted: IntervalSet,
     lost: IntervalSet,
+    producers: ProducerIndex,
 }
 
 impl ObjectReader {
@@ -82,7 +83,8 @@ impl ObjectReader {
             });
         }
         let set = |pairs: &[u64]| pairs.as_chunks::<2>().0.iter().map(|&[start, end]| start..end).collect();
-        Ok(Self { cipher, blocks, aborted: set(&index.aborted), lost: set(&index.lost) })
+        let producers = ProducerIndex::decode(&index.producers).map_err(|_| DecodeError::Damaged("index"))?;
+        Ok(Self { cipher, blocks, aborted: set(&index.aborted), lost: set(&index.lost), producers })
     }
 
     /// Returns all blocks, in the order of their positions. A block's *number* is its index here.
@@ -98,6 +100,10 @@ impl ObjectReader {
     /// Returns the IDs that were declared lost when the object was written.
     pub(crate) fn lost(&self) -> &IntervalSet {
         &self.lost
+    }
+
+    pub(crate) fn producers(&self) -> &ProducerIndex {
+        &self.producers
     }
 
     /// Returns the number of the block that has the record of `id`, or else the next record. It is never a chunk.
@@ -146,6 +152,7 @@ impl ObjectReader {
     /// Returns about how much memory this value takes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let ranges = self.aborted.range_count() + self.lost.range_count();
-        CIPHER_BYTES + size_of_val(self.blocks.as_slice()) + ranges * 2 * size_of::<Range<u64>>()
+        let ranges_bytes = ranges * 2 * size_of::<Range<u64>>();
+        CIPHER_BYTES + size_of_val(self.blocks.as_slice()) + ranges_bytes + self.producers.memory_bytes()
     }
 }

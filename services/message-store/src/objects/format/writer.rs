@@ -10,7 +10,7 @@ use trunkline_types::archive::ArchivedObject;
 use trunkline_types::{IntervalSet, MessageId, TopicId};
 use trunkline_wire::internal::{ArchivedBatch, BatchBlock, BlockEntry, ObjectIndex, SelectedBatch};
 
-use super::{BLOCK_BYTES, footer_digest};
+use super::{BLOCK_BYTES, ProducerIndex, footer_digest};
 use crate::objects::encryption::{ObjectCipher, TAG_BYTES};
 
 /// Builds one object from consecutive IDs of a partition.
@@ -30,6 +30,7 @@ pub(crate) struct ObjectWriter {
     message_bytes: u64,
     aborted: IntervalSet,
     lost: IntervalSet,
+    producers: ProducerIndex,
 }
 
 impl ObjectWriter {
@@ -48,6 +49,7 @@ impl ObjectWriter {
             message_bytes: 0,
             aborted: IntervalSet::new(),
             lost: IntervalSet::new(),
+            producers: ProducerIndex::default(),
         })
     }
 
@@ -66,9 +68,9 @@ impl ObjectWriter {
         self.message_bytes
     }
 
-    /// Returns the number of aborted and lost ranges, each of which enlarges the footer.
+    /// Returns the number of aborted ranges, lost ranges and ranges of sequence numbers, each of which enlarges the footer.
     pub(crate) fn range_count(&self) -> usize {
-        self.aborted.range_count() + self.lost.range_count()
+        self.aborted.range_count() + self.lost.range_count() + self.producers.entry_count()
     }
 
     /// Adds a verified batch, which must start at the end of [`Self::ids`]. `message_bytes` is the size that it adds to its
@@ -81,6 +83,9 @@ impl ObjectWriter {
         }
         let stored = batch.batch.as_ref().and_then(|selected| selected.batch.as_ref());
         let timestamp_ms = stored.and_then(|stored| header_timestamp_ms(&stored.records));
+        if let Some(stored) = stored {
+            self.producers.add(self.entries.len(), stored);
+        }
         self.ids.end += batch.batch.as_ref().map_or(0, SelectedBatch::count);
         let entry = &mut self.open_entry;
         entry.end_id = self.ids.end.0;
@@ -137,6 +142,7 @@ impl ObjectWriter {
             blocks: self.entries,
             aborted: pairs(&self.aborted),
             lost: pairs(&self.lost),
+            producers: self.producers.encode(),
         };
         let aborted = index.aborted.as_chunks::<2>().0.iter().map(|[start, end]| end - start).sum();
         let footer = self.cipher.into_footer(index.encode_to_vec());

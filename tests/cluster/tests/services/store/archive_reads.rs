@@ -8,9 +8,9 @@ use trunkline_api::v1::CleanupPolicy;
 use trunkline_testkit::objects::{MemoryLocation, Outage, Request};
 use trunkline_types::archive::ObjectName;
 use trunkline_wire::convert::{is_archive_loading, timestamp};
-use trunkline_wire::internal::store_service::{DESCRIBE_TOPICS, FIND_TIME, FIND_TIMESTAMP, READ};
+use trunkline_wire::internal::store_service::{DESCRIBE_TOPICS, FIND_TIME, FIND_TIMESTAMP, READ, RESOLVE};
 use trunkline_wire::internal::{
-    DescribeTopicsRequest, FindTimestampRequest, StoreFindTimeRequest, TaggedRead, TopicQuery,
+    DescribeTopicsRequest, FindTimestampRequest, ResolveRequest, StoreFindTimeRequest, TaggedRead, TopicQuery,
 };
 
 use super::reader::tagged_read;
@@ -505,4 +505,46 @@ async fn compaction_and_find_key_read_archived_messages() {
         async || cluster.try_read(NYC, topic, 1, Duration::ZERO).await.ok().filter(|read| read.next_id == 6);
     assert_eq!(bodies_of(&eventually(10 * LONG, "the compaction", compacted).await), ["b2", "a3", "c5"]);
     assert_eq!(cluster.groups.topic(topic).unwrap().archive().first(), None);
+}
+
+/// Pushes a duplicate, and returns the first answer of [`NYC`] about its original.
+async fn retry(cluster: &Cluster, topic: TopicId, key: ProducerSeq, body: &str) -> (u64, bool) {
+    let (stored, _) = cluster.pusher(NYC).await.push_ordered(topic, key, body).await;
+    let request = ResolveRequest {
+        envelope: Some(cluster.envelope()),
+        log: Some(stored.log.into()),
+        sequence: stored.sequence,
+        topic_id: topic.0,
+        checksum: batch(topic, &[body], None).checksum,
+        count: 1,
+    };
+    let resolve = async || cluster.call(NYC, RESOLVE, &request).await.ok().filter(|found| found.expired);
+    let found = eventually(LONG, "the comparison", resolve).await;
+    (found.message_id, found.differs)
+}
+
+#[tokio::test(start_paused = true)]
+async fn kafka_retry_is_compared_with_its_archived_original() {
+    let (mut cluster, topic) =
+        start(one_store(), |options| options.archive.object_bytes = ByteSize::mib(1)).await;
+    let key = |producer, sequence| ProducerSeq { producer: ProducerId::of_kafka(producer, 0), sequence };
+    let mut pusher = cluster.pusher(NYC).await;
+    pusher.push_batch(batch(topic, &["a", "b"], Some(key(1, 1)))).await;
+    push_bulk(&cluster, topic, 8 * MIB / BULK_BYTES).await;
+    let last = cluster.groups.next_id(topic);
+    pusher.push_batch(batch(topic, &["c"], Some(key(2, 1)))).await;
+    archive(&cluster, topic).await;
+    cluster.restart(&[NYC]).await;
+    // The search for the first producer takes several calls.
+    cluster.objects().of("nyc").set_latency(SECOND / 2);
+
+    assert_eq!(retry(&cluster, topic, key(2, 1), "c").await, (last, false));
+    assert_eq!(retry(&cluster, topic, key(1, 2), "b").await, (2, false));
+    assert!(retry(&cluster, topic, key(1, 2), "new").await.1, "a reused number");
+    cluster.groups.trim(topic, 2);
+    eventually(LONG, "the trim", async || {
+        (cluster.describe(NYC, topic, 0).await.earliest == 2).then_some(())
+    })
+    .await;
+    assert!(retry(&cluster, topic, key(1, 1), "a").await.1, "a removed original");
 }
