@@ -126,7 +126,7 @@ impl Turns {
         takeover_delay / SHORT_DISK_DIVISOR / 2
     }
 
-    /// Replaces the partitions in the range `ids` with those of a scan.
+    /// Adds or updates the partitions of a scan, and removes the others in the range `ids`.
     pub(super) fn observe(
         &mut self,
         ids: (Bound<TopicId>, Bound<TopicId>),

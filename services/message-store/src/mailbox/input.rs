@@ -200,15 +200,30 @@ pub(crate) struct ExpiryInput {
 #[derive(Debug)]
 pub(crate) enum ArchiveInput {
     /// Lists the next partitions from the ID `from` on.
-    List { from: TopicId, reply: oneshot::Sender<LocalPartitions> },
+    List { from: TopicId, filter: PartitionFilter, reply: oneshot::Sender<LocalPartitions> },
     /// Returns `None` if this store cannot serve the partition now.
     Get { topic: TopicId, reply: oneshot::Sender<Option<LocalPartition>> },
 }
 
+/// Selects the partitions that a page describes. The worker only counts the others.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PartitionFilter {
+    /// Omits a partition that has no objects, and fewer local bytes than this.
+    pub(crate) bytes_min: u64,
+    /// Whether to include the partitions that have a long local retention and no local size limit.
+    pub(crate) with_long_retention: bool,
+}
+
 /// One page of the partitions of which this store is a replica. It omits hidden logs and deleted topics.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LocalPartitions {
+    /// The partitions that pass the filter.
     pub(crate) partitions: Vec<LocalPartition>,
+    /// The number of all partitions of the page.
+    pub(crate) count: u64,
+    /// The number of their objects, and the total size of those in bytes.
+    pub(crate) objects: u64,
+    pub(crate) object_bytes: u64,
     /// The ID at which the next page starts, or `None` if this is the last one.
     pub(crate) next: Option<TopicId>,
     /// The bytes of all messages that the worker has received. The number falls when the worker loses a bucket.
@@ -229,9 +244,6 @@ pub(crate) struct LocalPartition {
     pub(crate) next_serial: u64,
     pub(crate) first_object: Option<ArchivedObject>,
     pub(crate) last_object: Option<ArchivedObject>,
-    /// The number of objects, and their total size in bytes.
-    pub(crate) objects: u64,
-    pub(crate) object_bytes: u64,
 }
 
 impl LocalPartition {

@@ -25,8 +25,6 @@ fn partition(count: u64, bytes: u64, options: TopicOptions) -> LocalPartition {
         next_serial: 0,
         first_object: None,
         last_object: None,
-        objects: 0,
-        object_bytes: 0,
     }
 }
 

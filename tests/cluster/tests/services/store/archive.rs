@@ -26,7 +26,21 @@ const STORES: [&str; 3] = [NYC, MCI, SEA];
 
 /// Starts a cluster that sweeps only once, so that abandoned objects stay visible.
 async fn start(builder: MapBuilder) -> Cluster {
-    let cluster = Cluster::archiving_with(builder, |options, _| options.archive.sweep_interval = DAY).await;
+    with_markers(Cluster::archiving_with(builder, |options, _| options.archive.sweep_interval = DAY).await)
+        .await
+}
+
+/// Like [`start`], but no replica takes over during a test, and most scans are quick ones.
+async fn start_without_takeover() -> Cluster {
+    let cluster = Cluster::archiving_with(one_store_each(), |options, _| {
+        options.archive.sweep_interval = DAY;
+        options.archive.takeover_delay = SECOND * 300;
+    })
+    .await;
+    with_markers(cluster).await
+}
+
+async fn with_markers(cluster: Cluster) -> Cluster {
     until(LONG, "the markers", || {
         let locations = cluster.stores().into_iter().map(|store| report(&cluster, &store).locations);
         locations
@@ -161,6 +175,28 @@ async fn local_size_limit_archives_new_messages_and_keeps_the_newest() {
     push(&cluster, topic, 0..40).await;
     archived(&cluster, topic, 26).await;
     assert!(state(&cluster, topic).below.0 <= 31, "{:?}", state(&cluster, topic));
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_retention_and_short_disk_do_not_wait_for_a_full_scan() {
+    let cluster = start_without_takeover().await;
+    let short = cluster.groups.create_with("short", &archived_at_once());
+    let long = cluster.groups.create_with("long", &TopicOptions::default());
+    push(&cluster, long, 0..2).await;
+    push(&cluster, short, 0..2).await;
+    until(SECOND * 8, "the short retention to apply", || state(&cluster, short).below.0 > 2).await;
+    assert_eq!(state(&cluster, long).next_serial, 0);
+
+    for store in STORES {
+        cluster.disk(store).set_fill(DiskFill { used_bytes: 9, capacity_bytes: 10 });
+    }
+    until(SECOND * 5, "the short disk to apply", || state(&cluster, long).below.0 > 2).await;
+    for store in STORES {
+        cluster.disk(store).set_fill(DiskFill { used_bytes: 1, capacity_bytes: 10 });
+    }
+    sleep(SECOND * 5).await;
+    let objects = names(&cluster, "nyc").len() as u64;
+    assert_eq!(STORES.map(|store| report(&cluster, store).objects), [objects; 3], "quick scans count all");
 }
 
 #[tokio::test(start_paused = true)]
