@@ -30,6 +30,6 @@ pub(super) enum UploadError {
         "the ordering group does not permit the upload now, for example because a datacenter is unreachable"
     )]
     Refused,
-    #[error("a trim, another upload or a change of the cluster has overtaken the upload")]
+    #[error("a trim, another upload or a change of the locations has overtaken the upload")]
     Overtaken,
 }

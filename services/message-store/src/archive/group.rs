@@ -1,9 +1,11 @@
 //! Asks a partition's ordering group what may be archived, and commits uploads.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 use trunkline_types::archive::{ArchiveState, ArchivedObject};
 use trunkline_types::limits::DEADLINE_DEFAULT;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{ClusterMap, DatacenterName, MessageId, TopicId};
 use trunkline_wire::internal::order_service::ARCHIVE;
 use trunkline_wire::internal::{ArchiveRequest, ArchiveUpload};
 
@@ -12,10 +14,10 @@ use crate::archive::error::UploadError;
 use crate::error::StoreError;
 
 /// The content of a Raft entry that records objects.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct Upload {
-    /// The version of the map whose locations have the objects.
-    pub(super) map_version: u64,
+    /// The map whose locations have the objects.
+    pub(super) map: Arc<ClusterMap>,
     pub(super) serial: u64,
     pub(super) objects: Vec<ArchivedObject>,
     /// Whether the only object replaces the partition's first one.
@@ -45,9 +47,28 @@ pub(super) async fn propose(
     topic: TopicId,
     upload: &Upload,
 ) -> Result<GroupAnswer, UploadError> {
-    let Upload { map_version, serial, replaces_first, .. } = *upload;
+    let Upload { serial, replaces_first, .. } = *upload;
+    // The leader accepts only the version of its own map.
+    let map = context.rpc.ctx.map();
+    let map_version = if has_same_locations(&upload.map, &map) { map.version } else { upload.map.version };
     let objects = upload.objects.iter().map(|&object| object.into()).collect();
     call_leader(context, topic, Some(ArchiveUpload { map_version, serial, objects, replaces_first })).await
+}
+
+/// Returns whether objects that were written under the map `earlier` may be committed under `later`.
+///
+/// An equal URL is not enough. A location gets a new `since` when it may have been emptied, and the pass that fills it copies only
+/// committed objects.
+pub(super) fn has_same_locations(earlier: &ClusterMap, later: &ClusterMap) -> bool {
+    locations(earlier).eq(locations(later))
+}
+
+/// Returns each location's datacenter, whether that is lost if it is a member, and the location's `url` and `since`.
+fn locations(map: &ClusterMap) -> impl Iterator<Item = (&DatacenterName, Option<bool>, &str, u64)> {
+    map.archive.iter().map(move |(name, location)| {
+        let is_lost = map.any_datacenter(name).map(|datacenter| datacenter.lost);
+        (name, is_lost, location.url.as_str(), location.since)
+    })
 }
 
 async fn call_leader(
@@ -74,4 +95,31 @@ async fn call_leader(
         from: MessageId(response.from),
         below_max: MessageId(response.below_max),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use trunkline_testkit::MapBuilder;
+    use trunkline_testkit::objects::url_of;
+
+    use super::*;
+
+    #[test]
+    fn objects_stay_valid_until_a_location_changes_or_must_be_filled() {
+        let (map, sea) = (MapBuilder::three_datacenters().archive().build(), DatacenterName::from("sea"));
+        let unrelated = ClusterMap { version: map.version + 1, cutover: map.version + 1, ..map.clone() };
+        assert!(has_same_locations(&map, &unrelated));
+
+        let lost = map.set_lost(&sea, true).unwrap().unwrap();
+        let returned = lost.set_lost(&sea, false).unwrap().unwrap();
+        let moved = map.set_locations(&BTreeMap::from([(sea.clone(), url_of("new"))]), &[]).unwrap().unwrap();
+        let emptied = map.set_locations(&BTreeMap::new(), &[url_of("sea").as_str()]).unwrap().unwrap();
+        for later in [&lost, &returned, &moved, &emptied] {
+            assert!(!has_same_locations(&map, later));
+        }
+        assert!(!has_same_locations(&lost, &returned));
+        assert!(has_same_locations(&moved, &moved.finish_filling(&[&sea])));
+    }
 }

@@ -15,11 +15,11 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 use trunkline_rpc::Backoff;
 use trunkline_types::archive::{ArchivedObject, ENTRY_OBJECTS_MAX};
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{ClusterMap, MessageId, TopicId};
 
 use crate::archive::context::ArchiveContext;
 use crate::archive::error::UploadError;
-use crate::archive::group::Upload;
+use crate::archive::group::{Upload, has_same_locations};
 use crate::archive::partitions;
 use crate::archive::policy::Due;
 use crate::archive::source::{Content, Source};
@@ -180,7 +180,7 @@ struct Target<'a> {
     context: &'a ArchiveContext,
     topic: TopicId,
     serial: u64,
-    map_version: u64,
+    map: Arc<ClusterMap>,
     locations: Vec<Arc<Location>>,
 }
 
@@ -193,11 +193,11 @@ impl<'a> Target<'a> {
             return Err(UploadError::Refused);
         }
         try_join_all(locations.iter().map(|location| verify_marker(context, location))).await?;
-        Ok(Self { context, topic, serial, map_version: map.version, locations })
+        Ok(Self { context, topic, serial, map, locations })
     }
 
     fn upload(&self, objects: Vec<ArchivedObject>) -> Upload {
-        Upload { map_version: self.map_version, serial: self.serial, objects, replaces_first: false }
+        Upload { map: self.map.clone(), serial: self.serial, objects, replaces_first: false }
     }
 
     async fn store_patiently(
@@ -243,11 +243,12 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Fails if `object` can no longer be committed. The leader accepts only an upload under its own map.
+    /// Fails if `object` can no longer be committed.
     async fn check_needed(&self, object: &ArchivedObject) -> Result<(), UploadError> {
         let rpc = &self.context.rpc;
         let partition = partitions::get(rpc, self.topic).await?;
-        let is_current = partition.next_serial <= self.serial && rpc.ctx.map().version == self.map_version;
+        let is_current =
+            partition.next_serial <= self.serial && has_same_locations(&self.map, &rpc.ctx.map());
         if is_current && partition.ids.start < object.end { Ok(()) } else { Err(UploadError::Overtaken) }
     }
 }

@@ -17,7 +17,7 @@ use trunkline_types::{MessageId, MutexExt as _, TopicId};
 use crate::archive::context::ArchiveContext;
 use crate::archive::disk::{DiskSpace, shares_the_disk};
 use crate::archive::error::UploadError;
-use crate::archive::group::{self, Upload};
+use crate::archive::group::{self, Upload, has_same_locations};
 use crate::archive::limits::NEW_OBJECTS_MAX;
 use crate::archive::policy::{Policy, ShortDisk};
 use crate::archive::turns::{Observed, Outcome, Turns};
@@ -123,7 +123,7 @@ impl Uploader {
     async fn take_turn(&self, topic: TopicId) -> Result<Outcome, UploadError> {
         let (context, metrics) = (&*self.context, &self.context.metrics);
         let Some(plan) = self.plan(topic).await? else { return Ok(Outcome::Outdated) };
-        let map_version = context.rpc.ctx.map().version;
+        let map = context.rpc.ctx.map();
         let attempt = async { self.commit(topic, upload::write_local(context, &plan).await?).await };
         match attempt.await {
             Ok(end) => {
@@ -137,7 +137,7 @@ impl Uploader {
                 let archived_below = partitions::get(&context.rpc, topic).await?.archived_below();
                 if archived_below > plan.from {
                     Ok(Outcome::Lost(archived_below))
-                } else if context.rpc.ctx.map().version > map_version {
+                } else if !has_same_locations(&map, &context.rpc.ctx.map()) {
                     Ok(Outcome::Outdated)
                 } else {
                     // Retention can be faster than the uploads, so the next one follows a pause.
@@ -196,7 +196,7 @@ impl Uploader {
                 }
                 Ok(answer) => {
                     upload.objects.retain(|object| object.end > answer.from);
-                    if upload.objects.is_empty() || ctx.map().version > upload.map_version {
+                    if upload.objects.is_empty() || !has_same_locations(&upload.map, &ctx.map()) {
                         return Err(UploadError::Overtaken);
                     }
                     failure = UploadError::Refused;

@@ -387,7 +387,7 @@ impl Sweeper {
         let rpc = &self.context.rpc;
         let view = view::of_bucket(rpc, topic.bucket(), [topic].into(), Events::Staged).await?;
         if view.archives.get(&topic).is_some_and(|archive| archive.state().next_serial == serial) {
-            let empty = Upload { map_version: rpc.ctx.map().version, serial, ..Upload::default() };
+            let empty = Upload { map: rpc.ctx.map(), serial, objects: Vec::new(), replaces_first: false };
             let answer = group::propose(&self.context, topic, &empty).await?;
             self.metrics.abandoned.inc_by(answer.committed.into());
         }

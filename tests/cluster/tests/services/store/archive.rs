@@ -258,6 +258,23 @@ async fn lost_responses_cause_no_second_upload() {
     assert_eq!(uploads(&cluster, "overtaken"), 0.0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn new_map_with_the_same_locations_causes_no_second_upload() {
+    let mut cluster = start_without_takeover().await;
+    let topic = cluster.groups.create_with("t", &archived_at_once());
+    cluster.objects().of("sea").set_outage_of(Request::Put, Some(Outage::Refuse));
+    push(&cluster, topic, 0..2).await;
+    until(LONG, "the upload to begin", || !names(&cluster, "nyc").is_empty()).await;
+    let written = names(&cluster, "nyc");
+    cluster.set_map(cluster.map.finish_filling(&[])).await;
+    sleep(SECOND * 3).await;
+
+    cluster.objects().of("sea").heal();
+    archived(&cluster, topic, 2).await;
+    assert_eq!(uploads(&cluster, "overtaken"), 0.0);
+    assert!(DATACENTERS.iter().all(|datacenter| names(&cluster, datacenter) == written));
+}
+
 /// Rule 2 of the design.
 #[tokio::test(start_paused = true)]
 async fn one_of_several_uploaders_commits_and_none_deletes() {
