@@ -1,4 +1,4 @@
-"""The content of a fixture: how each feature is put to use, and what a later release must find. See docs/internals/testing.md.
+"""The content of a fixture: how each feature is put to use, and what a later release must find. See tests/README.md.
 
 Each function `use_*` has a `check_*`, which must keep passing on all fixtures. If older fixtures lack a feature, its check must allow for that.
 """

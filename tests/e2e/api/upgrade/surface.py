@@ -1,4 +1,4 @@
-"""The public surface of the last release, which tests/e2e/upgrade/surface records. See docs/internals/testing.md.
+"""The public surface of the last release, which tests/e2e/upgrade/surface records. See tests/README.md.
 
 An item is a pair of a name and a fact about it, such as ("--lines", "flag of push"). If the current code lacks a recorded item, the
 changelog must mention that name. New items need nothing.
