@@ -1,18 +1,20 @@
 //! `trunkline archive`: sets the places where datacenters keep archived messages.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
 use trunkline_api::admin_v1::{
     ArchiveSummary, LocationState, LocationSummary, SetArchiveLocationsRequest, SetArchiveLocationsResponse,
-    admin_service,
+    StatusResponse, admin_service,
 };
 use trunkline_json::to_json;
 use trunkline_objects::Location;
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, Role};
 
-use crate::admin::{ADMIN_SETTING, call_each, quorum_first};
+use crate::admin::{self, ADMIN_SETTING, call_each, quorum_first};
 use crate::args::AdminConnection;
+use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{self, escape};
@@ -39,17 +41,26 @@ pub enum Command {
     #[command(after_help = EXAMPLES)]
     Set {
         /// An s3://, gs:// or az:// URL, or a directory that all stores share. The first command must cover every datacenter. A URL
-        /// without a name is for all datacenters that are not named. `NAME=` removes the location of a datacenter that was never added
+        /// without a name is for all datacenters that are not named. A datacenter that has yet to be added needs a confirmation, and
+        /// `NAME=` removes its location
         #[arg(value_name = "DATACENTER=URL")]
         location: Vec<String>,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         connection: AdminConnection,
     },
 }
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
-    let Command::Set { location, connection } = command;
+    let Command::Set { location, confirm, connection } = command;
     let (request, network) = (parse(&location)?, context.network_for(&connection.credentials)?);
+    if confirm.is_needed() && !request.urls.is_empty() {
+        let status = admin::status(context, &connection).await?;
+        if let Some(warning) = unknown_datacenters(&request, &status) {
+            confirm.ask(context, &warning)?;
+        }
+    }
     let addresses = quorum_first(&network, connection.addresses()?).await;
     let method = admin_service::SET_ARCHIVE_LOCATIONS;
     let result = call_each(&network, &addresses, method, &request, CALL_TIMEOUT, |_| true).await;
@@ -81,6 +92,31 @@ fn parse(arguments: &[String]) -> Result<SetArchiveLocationsRequest, Failure> {
             .map_err(|error| Failure::Usage(format!("{}: {error}", escape(&Location::redact(url)))))?;
     }
     Ok(request)
+}
+
+/// Returns a warning if `request` gives a first location to a datacenter that the cluster lacks, because its name may be mistyped.
+fn unknown_datacenters(request: &SetArchiveLocationsRequest, status: &StatusResponse) -> Option<String> {
+    let nodes = status.nodes.iter().filter_map(|node| node.status.as_ref());
+    let stores = nodes.filter(|node| node.role == Role::MessageStore.as_str());
+    let known: BTreeSet<&str> = stores.map(|store| store.datacenter.as_str()).collect();
+    let locations = status.archive.as_ref().map(|archive| archive.locations.as_slice()).unwrap_or_default();
+    let mut unknown = BTreeSet::new();
+    for (name, url) in &request.urls {
+        let has_location = locations.iter().any(|location| location.datacenter == *name);
+        if !url.is_empty() && !has_location && !known.contains(name.as_str()) {
+            unknown.insert(name.as_str());
+        }
+    }
+    // A cluster without stores is not initialized, and rejects the request.
+    if unknown.is_empty() || known.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "The cluster has no datacenter {}. Its datacenters are: {}.\nA location for another name is unused until you add \
+         that datacenter.",
+        escape(&Vec::from_iter(unknown).join(" or ")),
+        Vec::from_iter(known).join(", ")
+    ))
 }
 
 fn write_result(response: &SetArchiveLocationsResponse, out: &mut dyn Write) -> io::Result<()> {
@@ -121,6 +157,8 @@ fn write_locations(locations: &[LocationSummary], out: &mut dyn Write) -> io::Re
 
 #[cfg(test)]
 mod tests {
+    use trunkline_api::admin_v1::{NodeReport, NodeStatus};
+
     use super::*;
 
     fn parsed(arguments: &str) -> Result<SetArchiveLocationsRequest, Failure> {
@@ -132,6 +170,21 @@ mod tests {
         let request = parsed("s3://all/a=b sea=gs://sea/a=b lax=").unwrap();
         assert_eq!(request.default_url, "s3://all/a=b");
         assert_eq!((request.urls["sea"].as_str(), request.urls["lax"].as_str()), ("gs://sea/a=b", ""));
+    }
+
+    #[test]
+    fn only_first_location_of_an_unknown_datacenter_has_a_warning() {
+        let (role, datacenter) = (Role::MessageStore.as_str().to_owned(), "nyc".to_owned());
+        let store = Some(NodeReport { role, datacenter, ..Default::default() });
+        let locations = vec![LocationSummary { datacenter: "lax".to_owned(), ..Default::default() }];
+        let status = StatusResponse {
+            nodes: vec![NodeStatus { status: store, ..Default::default() }],
+            archive: Some(ArchiveSummary { locations, ..Default::default() }),
+            ..Default::default()
+        };
+        let warning = |arguments: &str| unknown_datacenters(&parsed(arguments).unwrap(), &status);
+        assert_eq!(warning("s3://a nyc=s3://b lax=s3://c nyx="), None);
+        assert!(warning("nyx=s3://a NYC=s3://b").unwrap().contains("no datacenter NYC or nyx."));
     }
 
     #[test]
