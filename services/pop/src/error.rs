@@ -160,7 +160,7 @@ pub(crate) enum PopError {
     #[error("{0} did not respond within the deadline")]
     OwnerTimedOut(&'static str),
     /// Holds the ID, which may be packed.
-    #[error("message {} has no intact copy on any replica", unpack(*.0))]
+    #[error("message {} has no intact copy on a replica or in the archive", unpack(*.0))]
     Corrupt(MessageId),
 
     #[error("the client has disconnected")]

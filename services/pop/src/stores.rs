@@ -7,6 +7,7 @@
 //! A store that is only slow keeps its reads until their deadlines. Repeating them elsewhere would add to the load.
 
 pub(crate) mod append;
+mod archive_failures;
 mod batches;
 pub(crate) mod ends;
 mod keys;
@@ -44,6 +45,7 @@ use trunkline_wire::internal::{
 
 use crate::error::PopError;
 use crate::metrics::Metrics;
+use archive_failures::ArchiveFailures;
 use batches::{BatchCache, SharedResponse};
 use ends::PartitionLists;
 use lag::{LagTracker, RemoteBudget};
@@ -208,7 +210,7 @@ pub(crate) enum ReadError {
     #[error("the topic is deleted")]
     Deleted,
     /// Holds the packed ID.
-    #[error("message {} is corrupt on every replica", unpack(*.0))]
+    #[error("message {} has no intact copy", unpack(*.0))]
     Corrupt(MessageId),
     /// No store served the read. Holds the last error, if there was one.
     #[error("no store could be read")]
@@ -247,6 +249,7 @@ pub(crate) struct StoreClient {
     partition_lists: PartitionLists,
     lag: LagTracker,
     remote_budget: RemoteBudget,
+    archive_failures: ArchiveFailures,
     metrics: Metrics,
 }
 
@@ -254,14 +257,37 @@ impl StoreClient {
     pub(crate) fn new(peers: PeerSelector, metrics: Metrics) -> Arc<Self> {
         let (links, decompressed) = (ReadLinks::new(peers.clone()), BatchCache::new());
         let (lag, remote_budget) = (LagTracker::default(), RemoteBudget::new());
-        let partition_lists = PartitionLists::new();
-        Arc::new(Self { peers, links, decompressed, partition_lists, lag, remote_budget, metrics })
+        let (partition_lists, archive_failures) = (PartitionLists::new(), ArchiveFailures::new());
+        Arc::new(Self {
+            peers,
+            links,
+            decompressed,
+            partition_lists,
+            lag,
+            remote_budget,
+            archive_failures,
+            metrics,
+        })
     }
 
-    /// Returns the error for a call that has waited for a read until its deadline. If the stores are only slow, it makes the
-    /// client retry here, because its calls to another datacenter would be forwarded over the WAN.
-    pub(crate) fn timeout_error(&self) -> PopError {
-        if self.links.is_congested() { READS_QUEUED } else { PopError::StoresUnreadable }
+    /// Returns the error for a call that has waited for a read of `topic` until its deadline. If the stores are only slow, it
+    /// makes the client retry here, because its calls to another datacenter would be forwarded over the WAN.
+    pub(crate) fn timeout_error(&self, topic: TopicId) -> PopError {
+        match self.archive_failure(topic) {
+            Some(error) => PopError::Rpc(error),
+            None if self.links.is_congested() => READS_QUEUED,
+            None => PopError::StoresUnreadable,
+        }
+    }
+
+    /// Returns the error of a store that has recently failed to read archived messages of any partition of `topic`. It names
+    /// the object, and the error of each location.
+    pub(crate) fn archive_failure(&self, topic: TopicId) -> Option<Status> {
+        self.archive_failures.recent(self.topic_of(topic))
+    }
+
+    fn topic_of(&self, partition: TopicId) -> TopicId {
+        self.peers.ctx().map().partition_layout().topic_of(partition)
     }
 
     /// Reads messages from `range.from` on, and waits up to `range.wait` for the first one. Returns an empty
@@ -320,8 +346,11 @@ impl StoreClient {
                 Ok(ReadOutcome::Deleted) => return Err(ReadError::Deleted),
                 Err(error) if error.code() == Code::DeadlineExceeded => {
                     // Before the deadline, the error comes from a store that has dropped the read from its queue.
-                    let error =
-                        if Instant::now() < range.deadline { READS_QUEUED } else { self.timeout_error() };
+                    let error = if Instant::now() < range.deadline {
+                        READS_QUEUED
+                    } else {
+                        self.timeout_error(range.topic)
+                    };
                     let deferred = tried.empty_batch.map(|batch| ReadBatch { is_deferred: true, ..batch });
                     return deferred
                         .filter(|_| tried.corrupt_count == 0)
@@ -583,6 +612,10 @@ impl StoreClient {
             let shared = match result {
                 // The store detected that the first batch is corrupt.
                 Err(error) if error.code() == Code::DataLoss => return Ok(ReadOutcome::Corrupt),
+                Err(error) if is_archive_unreadable(&error) => {
+                    self.archive_failures.record(self.topic_of(topic), &error);
+                    return Err(error);
+                }
                 result => result?,
             };
             let response = shared.response();

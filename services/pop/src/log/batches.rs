@@ -269,7 +269,7 @@ impl BatchReader<'_> {
             no_archive_wait,
             ..first
         });
-        let result = timeout_at(self.deadline, read).await.map_err(|_| self.stores.timeout_error());
+        let result = timeout_at(self.deadline, read).await.map_err(|_| self.stores.timeout_error(partition));
         (wanted.index, result.and_then(|read| read.map_err(PopError::from)))
     }
 }

@@ -168,7 +168,8 @@ impl TopicFollower {
                 return Ok((reader.topic(), true));
             }
             if Instant::now() >= deadline {
-                return Err(self.handler.shared.stores.timeout_error());
+                let topic = reader.topic();
+                return Err(self.handler.shared.stores.timeout_error(topic));
             }
             if !is_checked && Instant::now() >= until {
                 is_checked = true;

@@ -223,7 +223,7 @@ impl ReadHandler {
             Ok(Err(error)) => Err(error.into()),
             Ok(Ok(_)) if topics.client().is_known_deleted(topic) => Err(PopError::NoTopic(name.clone())),
             Ok(Ok(batch)) => Ok(batch),
-            Err(_) => Err(stores.timeout_error()),
+            Err(_) => Err(stores.timeout_error(topic)),
         }
     }
 }

@@ -308,6 +308,7 @@ impl Worker {
             consumer: &self.subscription.key.consumer,
             dead_letter_topic,
             dead_letter_error,
+            archive_error: self.subscription.context.stores.archive_failure(self.subscription.key.topic),
         }
     }
 
@@ -448,7 +449,8 @@ impl Worker {
         match effect {
             Effect::Deliver { pop, deliveries, expired } => return self.deliver(pop, &deliveries, expired),
             Effect::PopRejected { pop, reason: PopRejection::Unreadable } => {
-                self.callers.reply_to_pop(pop, Err(self.subscription.context.stores.timeout_error().into()));
+                let error = self.subscription.context.stores.timeout_error(self.subscription.key.topic);
+                self.callers.reply_to_pop(pop, Err(error.into()));
             }
             Effect::PopRejected { pop, reason } => {
                 self.callers

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
+use trunkline_api::Status;
 use trunkline_api::v1::{self, ClientState, StallReason};
 use trunkline_delivery::dispatcher::{
     Client, ClientOrigin, ClientReport, ClientStatus, Diagnosis, KeyShard, MessageAttempts, Pause,
@@ -69,6 +70,21 @@ impl Described {
     }
 }
 
+fn reads_failing(archive_error: Option<&Status>) -> v1::Stall {
+    match archive_error {
+        Some(error) => stall(
+            StallReason::ReadsFailing,
+            format!("The stores cannot read the archive: {}.", error.message()),
+            "Run `trunkline status`, and check the archive's locations.",
+        ),
+        None => stall(
+            StallReason::ReadsFailing,
+            "The dispatcher cannot read messages from any store.",
+            "Run `trunkline status`, and check the message-store nodes.",
+        ),
+    }
+}
+
 /// The facts about a subscription that the wording of a stall needs.
 pub(crate) struct Wording<'a> {
     pub(crate) topic: &'a TopicName,
@@ -76,6 +92,8 @@ pub(crate) struct Wording<'a> {
     pub(crate) dead_letter_topic: Option<&'a TopicName>,
     /// The error of the last failed push to the dead-letter topic.
     pub(crate) dead_letter_error: &'a str,
+    /// The error of a recent read of archived messages.
+    pub(crate) archive_error: Option<Status>,
 }
 
 impl Wording<'_> {
@@ -152,18 +170,14 @@ impl Wording<'_> {
             ),
             Stall::ReadsFailing { corrupt_id: Some(corrupt) } => stall(
                 StallReason::ReadsFailing,
-                format!("Message {} is corrupt on every replica.", unpack(*corrupt)),
+                format!("Message {} has no intact copy on a replica or in the archive.", unpack(*corrupt)),
                 format!(
-                    "Restore a replica, or give the message up with `trunkline topics update {topic} \
-                     --declare-lost-below {}`.",
+                    "Restore a replica or the archived object, or give the message up with `trunkline topics update \
+                     {topic} --declare-lost-below {}`.",
                     unpack(*corrupt + 1)
                 ),
             ),
-            Stall::ReadsFailing { corrupt_id: None } => stall(
-                StallReason::ReadsFailing,
-                "The dispatcher cannot read messages from any store.",
-                "Run `trunkline status`, and check the message-store nodes.",
-            ),
+            Stall::ReadsFailing { corrupt_id: None } => reads_failing(self.archive_error.as_ref()),
             Stall::CommitsFailing => stall(
                 StallReason::CommitsFailing,
                 "The dispatcher cannot commit acknowledgements, because it reaches no quorum.",

@@ -150,4 +150,8 @@ async fn client_learns_the_object_that_cannot_be_read() {
     set_outage(&cluster, Outage::Refuse);
     let error = cluster.call("nyc", pop_service::READ, &read_request(), TIMEOUT).await.unwrap_err();
     assert!(error.code() == Code::Unavailable && error.message().contains("archived object"), "{error:?}");
+
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let error = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap_err();
+    assert!(error.message().contains("archived object") && error.message().contains("403"), "{error:?}");
 }

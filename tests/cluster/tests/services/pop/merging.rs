@@ -152,7 +152,7 @@ async fn unreadable_partition_fails_only_an_empty_pop() {
     let error = cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap_err();
     assert_eq!(
         (error.code(), error.message()),
-        (Code::DataLoss, "message 1:5 has no intact copy on any replica")
+        (Code::DataLoss, "message 1:5 has no intact copy on a replica or in the archive")
     );
     cluster.topics.push("t", 1).await;
     assert_eq!(names(&expiry::pop(&cluster, 9, 5).await.deliveries), ["1"]);
