@@ -38,6 +38,7 @@ impl ObjectStores for ArchiveStores {
         Ok(match check_archive_location(url)? {
             Location::Directory(path) => Arc::new(Directory::new(&self.data, &path)),
             Location::Bucket(bucket) => {
+                self.credentials.check_file()?;
                 Arc::new(Remote::new(datacenter.clone(), bucket, self.credentials.clone()))
             }
         })

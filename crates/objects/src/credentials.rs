@@ -11,7 +11,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 use trunkline_tls::{File, FileError, Reloading};
@@ -24,6 +24,7 @@ use crate::variables::Variables;
 /// The sources of a process's credentials. The file is reloaded when it changes.
 #[derive(Debug)]
 pub struct Credentials {
+    path: Option<PathBuf>,
     file: Option<Reloading<Tables>>,
     environment: Variables,
 }
@@ -40,8 +41,20 @@ impl Credentials {
     /// # Errors
     /// Fails if the file is not TOML, or has an unknown name or an invalid value. The error quotes no value.
     pub fn load(path: Option<&Path>, environment: Variables) -> Result<Self, FileError> {
-        let load = |path: &Path| Reloading::load(vec![path.to_owned()], |files| parse(&files[0]));
-        Ok(Self { file: path.map(load).transpose()?, environment })
+        Ok(Self { path: path.map(Path::to_owned), file: path.map(read).transpose()?, environment })
+    }
+
+    /// Returns whether the file has the table that a URL selects with `?credentials=`.
+    pub fn has_table(&self, name: &str) -> bool {
+        self.file.as_ref().is_some_and(|file| file.get().named.contains_key(name))
+    }
+
+    /// Reads the file, and fails if it has become missing or invalid. [`Self::variables`] then uses its previous contents.
+    pub(crate) fn check_file(&self) -> Result<(), InvalidLocation> {
+        match self.path.as_deref().map(read) {
+            Some(Err(error)) => Err(InvalidLocation(format!("archive.credentials-file: {error}"))),
+            Some(Ok(_)) | None => Ok(()),
+        }
     }
 
     /// Returns the current variables for `bucket`, the location of `datacenter`. May read the file.
@@ -69,6 +82,10 @@ impl Credentials {
             None => self.environment.clone(),
         })
     }
+}
+
+fn read(path: &Path) -> Result<Reloading<Tables>, FileError> {
+    Reloading::load(vec![path.to_owned()], |files| parse(&files[0]))
 }
 
 fn parse(file: &File) -> Result<Tables, FileError> {

@@ -35,6 +35,8 @@ enum RequestKind {
     Delete,
     /// The check of the marker's content.
     Marker,
+    /// The check of the store's own configuration, such as its credentials file.
+    Configuration,
 }
 
 /// A marker that this store has read and decrypted.
@@ -54,7 +56,7 @@ pub(crate) struct Location {
     /// Every request fails if the location could not be opened.
     store: Result<Arc<dyn ObjectStore>, ObjectError>,
     /// By [`RequestKind`].
-    failures: Mutex<[Option<Failure>; 5]>,
+    failures: Mutex<[Option<Failure>; 6]>,
     pub(super) verified: Mutex<Option<VerifiedMarker>>,
 }
 
@@ -109,7 +111,9 @@ impl Location {
     pub(crate) fn failure(&self) -> Option<(ObjectError, Duration)> {
         let failures = self.failures.locked();
         let oldest = failures.iter().flatten().min_by_key(|failure| failure.since)?;
-        Some((oldest.error.clone(), oldest.since.elapsed()))
+        // No request is repeated while the configuration is broken, so other errors may be outdated.
+        let cause = failures[RequestKind::Configuration as usize].as_ref().unwrap_or(oldest);
+        Some((cause.error.clone(), oldest.since.elapsed()))
     }
 
     /// Returns whether the latest read has failed. Readers then try the other locations first, until a check of the marker succeeds.
@@ -134,6 +138,11 @@ impl Location {
     /// Records why the marker forbids using the location, or that it no longer does.
     pub(super) fn set_marker_error(&self, error: Option<String>) {
         self.record(RequestKind::Marker, error.map(ObjectError::Refused));
+    }
+
+    /// Records why the store could not open the location again, or that it could.
+    pub(super) fn set_configuration_error(&self, error: Option<ObjectError>) {
+        self.record(RequestKind::Configuration, error);
     }
 
     fn record(&self, kind: RequestKind, error: Option<ObjectError>) {

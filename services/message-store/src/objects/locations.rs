@@ -74,6 +74,15 @@ impl Locations {
         opened.entry(url.to_owned()).or_insert_with(open).clone()
     }
 
+    /// Checks that this store could still open `location`, and records the outcome there. An open location keeps its previous
+    /// credentials if their file breaks, so its requests do not show that.
+    pub(super) fn check_configuration(&self, location: &Location) -> Result<(), ObjectError> {
+        let Some(ports) = &self.ports else { return Ok(()) };
+        let result = ports.stores.open(&location.datacenter, &location.url).map(drop);
+        location.set_configuration_error(result.clone().err());
+        result
+    }
+
     /// Returns the location of this store's datacenter, if the cluster archives.
     pub(crate) fn own(&self) -> Option<Arc<Location>> {
         let datacenter = &self.ctx.identity.datacenter;

@@ -61,8 +61,10 @@ pub(crate) enum MarkerError {
 }
 
 /// Checks that `location` has this cluster's marker, and that the current keys decrypt it. Makes no request for a minute after a
-/// success, unless a read has failed since. A missing marker or key becomes the location's [failure](Location::failure).
+/// success, unless a read has failed since. A missing marker or key, or a broken credentials file, becomes the location's
+/// [failure](Location::failure).
 pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
+    locations.check_configuration(location)?;
     let cached = location.verified.locked().clone();
     // The key file may have been replaced since.
     let is_valid = |marker: &VerifiedMarker| {
@@ -141,6 +143,7 @@ async fn read_marker(locations: &Locations, location: &Location) -> Result<Bytes
 
 /// Like [`read_marker`], but fails with [`MarkerError::OtherCluster`] if that is why the marker is missing.
 async fn read_marker_or_owner(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
+    locations.check_configuration(location)?;
     match read_marker(locations, location).await {
         Err(MarkerError::Missing) => {}
         result => return result.map(drop),

@@ -148,6 +148,19 @@ def test_unusable_locations_are_refused(unset, seaweed):
     cluster.set_locations()
 
 
+def test_broken_credentials_file_is_named_and_stops_no_read(cluster):
+    contents = cluster.archive("t")
+    cluster.credentials.write_text("AWS_ACCESS_KEY_ID = unquoted\n")
+    cause = f"{cluster.credentials} is not valid TOML in line 1"
+    assert cause in cluster.cli("archive", "set", check=False).stderr
+    wait_until(lambda: cause in " ".join(cluster.cli("status", check=False).stdout.split()), PATIENCE)
+    assert payloads(cluster.client().read(40)) == contents
+
+    write_credentials(cluster.credentials)
+    cluster.cli("archive", "set")
+    wait_until(lambda: "archive.credentials-file" not in cluster.cli("status", check=False).stdout)
+
+
 def test_key_rotates_without_a_restart(cluster, seaweed):
     def have_markers_keys(count):
         cluster.cli("archive", "set")

@@ -125,6 +125,23 @@ async fn credentials_change_without_a_restart() {
 }
 
 #[tokio::test]
+async fn broken_credentials_file_fails_only_the_opening() {
+    let (mock, file) = (Mock::start().await, NamedTempFile::new().unwrap());
+    fs::write(&file, CREDENTIALS).unwrap();
+    let credentials = Credentials::load(Some(file.path()), Variables::default()).unwrap();
+    let stores = ArchiveStores::new("/data".into(), credentials);
+    let reopen = || stores.open(&"nyc".into(), &format!("{S3}endpoint={}", mock.endpoint));
+    let store = reopen().unwrap();
+
+    fs::write(&file, "AWS_TOKEN = hunter2").unwrap();
+    let error = reopen().unwrap_err().to_string();
+    assert!(error.starts_with("archive.credentials-file: ") && error.contains("in line 1"), "{error}");
+    put(&*store, "a").await.unwrap();
+    fs::write(&file, CREDENTIALS).unwrap();
+    assert!(reopen().is_ok());
+}
+
+#[tokio::test]
 async fn dropped_request_is_cancelled() {
     let (mut mock, store, _file) = start(S3).await;
     mock.state.locked().hangs = true;
