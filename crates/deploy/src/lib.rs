@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 use trunkline_auth::issue::IssueError;
-use trunkline_objects::{Credentials, Variables};
+use trunkline_objects::{Credentials, Location, Variables};
 use trunkline_types::Role;
 
 use self::cluster::Cluster;
@@ -75,8 +75,19 @@ impl Deployment {
         if let Some(file) = &mut deployment.cluster.archive_credentials {
             *file = path.parent().unwrap_or(path).join(&file);
             let key = "archive-credentials";
-            Credentials::load(Some(file), Variables::default())
+            let credentials = Credentials::load(Some(file), Variables::default())
                 .map_err(|error| invalid(Problem::new(key, format!("{key}: {error}"))))?;
+            for (datacenter, url) in &deployment.cluster.map.archive {
+                let Ok(Location::Bucket(bucket)) = Location::parse(url) else { continue };
+                if let Some(table) = bucket.credentials_table().filter(|table| !credentials.has_table(table))
+                {
+                    let problem = format!(
+                        "{key}: {} has no table [{table}], which the archive location of {datacenter} names",
+                        file.display()
+                    );
+                    return Err(invalid(Problem::new(key, problem)));
+                }
+            }
         }
         Ok(deployment)
     }

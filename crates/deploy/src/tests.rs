@@ -78,6 +78,7 @@ fn mistakes_name_their_line_and_cause() {
         ),
         (last("stores.a = \"a b\""), 11, "stores.a: the host \"a b\""),
         (top("archive = \"s3://a?secret=b\""), 2, "archive: the option \"secret\" is unknown"),
+        (top("archive = \"s3://a?credentials=b\""), 2, "set `archive-credentials`"),
         (top("archive = \"archive\""), 2, "absolute, or next to the data directories"),
         (top("archive = \"/a b\""), 2, "only letters, digits"),
         (top("archive = \"../fra\""), 2, "the data directory of a process"),
@@ -241,6 +242,20 @@ fn machines_follow_a_renewal() {
     Directory::open(directory.path().join("certs")).unwrap().renew(&[], LEAF_TTL).unwrap();
     assert_eq!(write(SMALL, &directory), ["ams", "fra"]);
     assert_eq!(read(&directory, "machines/fra/certs/all/tls.key"), read(&directory, "certs/all/tls.key"));
+}
+
+#[test]
+fn location_needs_the_table_that_it_names() {
+    let source = TempDir::new().unwrap();
+    let path = source.path().join("cluster.toml");
+    fs::write(source.path().join("s3.toml"), "[old]\nAWS_TOKEN = 'a'").unwrap();
+    let error_of = |table: &str| {
+        let top = format!("archive = 's3://all?credentials={table}'\narchive-credentials = 's3.toml'");
+        fs::write(&path, format!("{top}\n{SMALL}")).unwrap();
+        Deployment::read(&path, |_, _| Ok(())).err().map(|error| error.to_string())
+    };
+    assert_eq!(error_of("old"), None);
+    assert!(error_of("nope").unwrap().contains("s3.toml has no table [nope]"));
 }
 
 #[test]

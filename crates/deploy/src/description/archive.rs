@@ -40,10 +40,32 @@ impl Description {
         Ok(locations)
     }
 
+    /// Returns whether the stores have a credentials file, including one that the operator distributes.
+    fn has_credentials_file(&self) -> bool {
+        let mut sections =
+            self.role_config.values().chain([&self.config]).filter_map(|all| all.get("archive"));
+        self.archive_credentials.is_some()
+            || sections.any(|section| section.contains_key("credentials-file"))
+            || self
+                .helm_values
+                .get("archive")
+                .is_some_and(|values| values.get("credentialsSecretName").is_some())
+    }
+
     fn check_location(&self, url: &str) -> Result<(), String> {
         let location = check_archive_location(url).map_err(|error| error.to_string())?;
         check_location_url(url).map_err(|rule| format!("the URL {rule}"))?;
-        let Location::Directory(path) = location else { return Ok(()) };
+        let path = match location {
+            Location::Directory(path) => path,
+            Location::Bucket(bucket)
+                if bucket.credentials_table().is_some() && !self.has_credentials_file() =>
+            {
+                return Err(
+                    "the option credentials names a table in a file; set `archive-credentials`".to_owned()
+                );
+            }
+            Location::Bucket(_) => return Ok(()),
+        };
         if self.has_containers() {
             return Err("containers share no directory; use a URL with s3://, gs:// or az://".to_owned());
         }
