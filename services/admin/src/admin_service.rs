@@ -250,7 +250,9 @@ impl AdminService for AdminState {
             }
         }
         let request = MapFinalizeUpgradeRequest { cluster, feature_version };
-        let response = forward(self, map_service::FINALIZE_UPGRADE, &request, deadline).await?;
+        let result = forward(self, map_service::FINALIZE_UPGRADE, &request, deadline).await;
+        // A voter can fail after it has committed the first of two steps.
+        let response = result.map_err(|error| status::maybe_stored(&error))?;
         let (mut maps, until) = (self.map.clone(), respond_by(deadline).min(Instant::now() + MAP_TIMEOUT));
         let _ = timeout_at(until, maps.wait_for(|map| map.features.active >= target)).await;
         Ok(response)

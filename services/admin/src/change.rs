@@ -107,6 +107,9 @@ pub(crate) async fn forward<Q: Message, A: Message + Default>(
     // Clients retry only `UNAVAILABLE`, and must not mistake a failed connection to a voter for one to this listener.
     result.map_err(|error| match is_final(&error) {
         true => error,
+        false if status::is_not_stored(&error) => {
+            status::not_stored(&status::unavailable(reason::NO_QUORUM, error.message()))
+        }
         false => status::unavailable(reason::NO_QUORUM, error.message()),
     })
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use trunkline_api::admin_v1::change_cluster_request::Operation;
 use trunkline_api::admin_v1::{AddStores, RemoveDatacenter};
+use trunkline_api::status::is_not_stored;
 use trunkline_api::v1::{AckLevel, CreateTopicRequest, TopicOptions, topic_service};
 use trunkline_ports::Identity;
 use trunkline_ports::objects::ArchivePorts;
@@ -145,6 +146,10 @@ fn location_is_refused_unless_every_store_can_use_it() {
             assert_refused(&cluster, &URLS, &problem).await;
             mci.heal();
         }
+        mci.set_outage_of(Request::Get, Some(Outage::Unavailable));
+        let error = cluster.admin().set_locations(&URLS).await.unwrap_err();
+        assert!(error.message().contains("s3://mci") && is_not_stored(&error), "{error:?}");
+        mci.heal();
         mci.empty();
         odd_keys.set(&[]);
         assert_refused(&cluster, &URLS, &format!("{ODD_STORE} cannot write to")).await;
