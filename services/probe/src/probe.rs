@@ -106,13 +106,31 @@ async fn look_up_receipt(ctx: Arc<ProbeContext>, lookup: ReceiptLookup) {
         Ok(response) => response,
         Err(error) => return tracing::debug!(%error, "the probe could not look up a receipt"),
     };
-    let status = match response.state() {
-        ReceiptState::Ordered | ReceiptState::Duplicate if response.message_id > 0 => {
-            ReceiptStatus::Ordered(response.message_id)
+    let status = receipt_status(response.state(), response.message_id);
+    ctx.recorder.record(Event::Topic(topic, TopicEvent::Receipt { number, status }));
+}
+
+fn receipt_status(state: ReceiptState, message_id: u64) -> ReceiptStatus {
+    match state {
+        ReceiptState::Ordered | ReceiptState::Duplicate if message_id > 0 => {
+            ReceiptStatus::Ordered(message_id)
         }
+        ReceiptState::Ordered => ReceiptStatus::Archived,
         ReceiptState::NeverStored => ReceiptStatus::NeverStored,
         ReceiptState::Expired | ReceiptState::TopicDeleted => ReceiptStatus::Deleted,
+        // A duplicate also lacks its ID while the nodes that know it are unreachable.
         _ => ReceiptStatus::Pending,
-    };
-    ctx.recorder.record(Event::Topic(topic, TopicEvent::Receipt { number, status }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ordered_receipt_without_an_id_is_not_pending() {
+        assert_eq!(receipt_status(ReceiptState::Ordered, 7), ReceiptStatus::Ordered(7));
+        assert_eq!(receipt_status(ReceiptState::Ordered, 0), ReceiptStatus::Archived);
+        assert_eq!(receipt_status(ReceiptState::Duplicate, 0), ReceiptStatus::Pending);
+    }
 }

@@ -170,7 +170,7 @@ impl TopicChecker {
                 let description = format!("message {number} was acknowledged and is not stored anywhere");
                 findings.push(Finding::violation(Violation::Lost, number, description));
             }
-            ReceiptStatus::Deleted => {}
+            ReceiptStatus::Archived | ReceiptStatus::Deleted => {}
         }
         if let Some(entry) = self.messages.get_mut(&number) {
             entry.status = Some(PushStatus::Unknown);

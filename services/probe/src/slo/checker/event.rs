@@ -109,6 +109,8 @@ pub enum ReceiptStatus {
     Pending,
     /// The message has this ID.
     Ordered(u64),
+    /// The message has an ID, which the cluster has forgotten because the message is archived.
+    Archived,
     /// The message was never stored and will not be delivered.
     NeverStored,
     /// The message has expired or its topic was deleted, so it can no longer be checked.

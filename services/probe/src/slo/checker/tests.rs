@@ -185,6 +185,16 @@ fn only_receipt_proves_loss() {
 }
 
 #[test]
+fn archived_message_is_not_overdue() {
+    let mut topic = Fixture::new();
+    topic.pushed(1);
+    topic.now = READ_TIMEOUT;
+    assert_eq!(topic.checker.overdue(topic.now, READ_TIMEOUT), 1);
+    assert_eq!(topic.step(TopicEvent::Receipt { number: 1, status: ReceiptStatus::Archived }), []);
+    assert_eq!(topic.checker.overdue(topic.now, READ_TIMEOUT), 0);
+}
+
+#[test]
 fn failed_read_resets_reading_since() {
     let mut topic = Fixture::new();
     assert_eq!(topic.step(read(SEA, 1, &[])), []);
