@@ -57,8 +57,6 @@ pub(crate) const DUMP_EXAMPLES: &str = "Examples:
 const DETAILED_DELETIONS_MAX: usize = 10;
 /// The maximum number of failed calls that are printed.
 const FAILURES_PRINTED_MAX: usize = 5;
-/// The warning about the deletion of a topic by a caller that may not see all subscriptions.
-const UNSEEN_SUBSCRIPTIONS: &str = "Only the subscriptions that you may see were checked. Another one may still use this topic for its dead letters.";
 
 /// The arguments of `trunkline apply`.
 #[derive(Clone, Debug, clap::Args)]
@@ -173,7 +171,7 @@ impl Cluster {
                     change.warnings = vec![details];
                 }
                 if has_blind_spot && deletes_topic(change) {
-                    change.warnings.push(UNSEEN_SUBSCRIPTIONS.to_owned());
+                    change.warnings.push(losses::UNSEEN_SUBSCRIPTIONS.to_owned());
                 }
                 Ok::<_, Failure>(())
             })

@@ -28,6 +28,8 @@ use crate::{admin, listing};
 
 /// Maximum number of subscriptions that are listed by name.
 const SUBSCRIPTIONS_LISTED_MAX: usize = 10;
+/// The warning about the deletion of a topic by a caller that may not see all subscriptions.
+pub(crate) const UNSEEN_SUBSCRIPTIONS: &str = "Only the subscriptions that you may see were checked. Another one may still use this topic for its dead letters.";
 
 /// Returns the error for a topic that does not exist.
 pub(crate) fn no_such_topic(topic: &str) -> Failure {

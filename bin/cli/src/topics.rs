@@ -203,7 +203,13 @@ async fn delete(
 ) -> Result<(), Failure> {
     let client = context.client(connection)?;
     let subject = || losses::topic_with_consumers(&client, topic);
-    confirm.ask_about(context, subject, losses::of_topic(&client, topic)).await?;
+    let consequences = async {
+        let text = losses::of_topic(&client, topic).await?;
+        // This command has no admin address, at which it could look up the caller's permissions.
+        let sees_all = connection.credentials.credentials().is_empty();
+        Ok::<_, Failure>(if sees_all { text } else { format!("{text}\n{}", losses::UNSEEN_SUBSCRIPTIONS) })
+    };
+    confirm.ask_about(context, subject, consequences).await?;
     if !client.delete_topic(topic).await? {
         return Err(losses::no_such_topic(topic));
     }

@@ -245,6 +245,7 @@ fn subscriptions_change_only_in_their_effect() {
         ("", "dead-letter.topic = 'dead'", "dead-letter.attempts = 5: dead-letter.topic = 'dead'"),
         ("", "dead-letter.discard = true", "dead-letter.attempts = 5: dead-letter.discard = true !"),
         ("dead-letter = { topic = 'dead', ttl-expired = true }", "dead-letter.topic = 'dead'", "dead-letter.ttl-expired is removed (was true) !"),
+        ("", "principals = ['a']", "principals = ['a']"),
         ("principals = ['a']", "", "principals is removed (was ['a']) !"),
         (HOOK, hidden, ""),
         (HOOK, &HOOK.replace("/SECRET", "/SECRET2"), "webhook.url changes in its hidden part"),

@@ -281,3 +281,9 @@ def test_dead_letter_target_needs_push(secured, tenant, neighbor):
     secured.change_policy(f"acl grant {user.name} push --prefix {neighbor.prefix}")
     user.Subscribe(consumer="new", options=policy)
     user.UpdateSubscription(**update)
+
+
+def test_topic_deletion_warns_of_subscriptions_that_the_caller_cannot_see(secured, holders):
+    target = Target(secured, "table.", with_large_message=False)
+    done = secured.cli("topics", "delete", target.topic, credential=secured.principal("only-manage"), check=False)
+    assert done.returncode == 2 and "may still use this topic for its dead letters" in done.stderr, done.stderr
