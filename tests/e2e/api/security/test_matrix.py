@@ -116,7 +116,11 @@ class Matrix:
     def __init__(self, cluster, listeners):
         self.cluster, self.listeners = cluster, listeners
         cluster.change_policy("acl grant neighbor push,consume,manage --prefix elsewhere.", "acl grant root admin")
-        self.target = Target(cluster)
+        self.renew_target()
+
+    def renew_target(self):
+        """Creates a new target. The delivery of an old one can reach its ack deadline, which looks like the effect of a call."""
+        self.target = Target(self.cluster)
         self.requests = self.target.requests(self.address(POSITION))
 
     def address(self, kind):
@@ -124,6 +128,7 @@ class Matrix:
 
     def assert_rejected(self, credential, expected):
         """Makes every call for which `expected(name, listener)` returns outcomes. None may have an effect."""
+        self.renew_target()
         before, unexpected = self.target.state(), []
         for listener, address in self.listeners:
             with credential.channel(address) as channel:
