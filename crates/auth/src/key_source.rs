@@ -92,11 +92,11 @@ impl KeySource {
 /// Updates `keys` from `file`, and returns whether the file is valid.
 fn reload(file: &Mutex<Reloading<Vec<Value>>>, keys: &KeySet) -> bool {
     let file = file.lock().expect("a panic stops the process");
-    let failures = file.failures();
-    if file.reload() {
+    let result = file.try_reload();
+    if result == Ok(true) {
         keys.replace(&file.get());
     }
-    file.failures() == failures
+    result.is_ok()
 }
 
 /// An identity provider that serves its keys over HTTP.

@@ -11,7 +11,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use toml::{Table, Value};
 use trunkline_tls::{File, FileError, Reloading};
@@ -24,7 +24,6 @@ use crate::variables::Variables;
 /// The sources of a process's credentials. The file is reloaded when it changes.
 #[derive(Debug)]
 pub struct Credentials {
-    path: Option<PathBuf>,
     file: Option<Reloading<Tables>>,
     environment: Variables,
 }
@@ -41,7 +40,8 @@ impl Credentials {
     /// # Errors
     /// Fails if the file is not TOML, or has an unknown name or an invalid value. The error quotes no value.
     pub fn load(path: Option<&Path>, environment: Variables) -> Result<Self, FileError> {
-        Ok(Self { path: path.map(Path::to_owned), file: path.map(read).transpose()?, environment })
+        let load = |path: &Path| Reloading::load(vec![path.to_owned()], |files| parse(&files[0]));
+        Ok(Self { file: path.map(load).transpose()?, environment })
     }
 
     /// Returns whether the file has the table that a URL selects with `?credentials=`.
@@ -51,7 +51,7 @@ impl Credentials {
 
     /// Reads the file, and fails if it has become missing or invalid. [`Self::variables`] then uses its previous contents.
     pub(crate) fn check_file(&self) -> Result<(), InvalidLocation> {
-        match self.path.as_deref().map(read) {
+        match self.file.as_ref().map(Reloading::try_reload) {
             Some(Err(error)) => Err(InvalidLocation(format!("archive.credentials-file: {error}"))),
             Some(Ok(_)) | None => Ok(()),
         }
@@ -82,10 +82,6 @@ impl Credentials {
             None => self.environment.clone(),
         })
     }
-}
-
-fn read(path: &Path) -> Result<Reloading<Tables>, FileError> {
-    Reloading::load(vec![path.to_owned()], |files| parse(&files[0]))
 }
 
 fn parse(file: &File) -> Result<Tables, FileError> {

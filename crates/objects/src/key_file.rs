@@ -36,12 +36,8 @@ impl KeyFile {
 impl KeyRing for KeyFile {
     fn generate(&self) -> Result<(ObjectKey, Bytes), KeyError> {
         let (file, key) = (self.file()?, ObjectKey(rand::random()));
-        let failures = file.failures();
-        file.reload();
         // The previous keys may now exist only in this process, so they must encrypt no further object.
-        if file.failures() > failures {
-            return Err(KeyError(UNUSABLE.to_owned()));
-        }
+        file.try_reload().map_err(|_| KeyError(UNUSABLE.to_owned()))?;
         let encrypted = file.get().encrypt(&key.0).expect("`parse` has encrypted to these keys");
         Ok((key, Bytes::copy_from_slice(&encrypted)))
     }

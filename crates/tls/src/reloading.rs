@@ -118,13 +118,21 @@ impl<T> Reloading<T> {
         if let Ok(mut check) = self.last_check.try_lock()
             && check.at.elapsed() >= RELOAD_INTERVAL
         {
-            self.check(&mut check);
+            let _ = self.check(&mut check);
         }
         self.get()
     }
 
     /// Reads the files, and returns whether the value was replaced. An error is counted and logged.
     pub fn reload(&self) -> bool {
+        self.try_reload().unwrap_or(false)
+    }
+
+    /// Like [`Self::reload`], and also returns the error.
+    ///
+    /// # Errors
+    /// As [`Self::load`]. The previous value stays in use.
+    pub fn try_reload(&self) -> Result<bool, FileError> {
         self.check(&mut self.last_check.locked())
     }
 
@@ -143,7 +151,7 @@ impl<T> Reloading<T> {
         self.failures.load(Ordering::Relaxed)
     }
 
-    fn check(&self, check: &mut Check) -> bool {
+    fn check(&self, check: &mut Check) -> Result<bool, FileError> {
         check.at = Instant::now();
         let result = self.replace_if_changed(&mut check.files);
         if let Err(error) = &result {
@@ -153,7 +161,7 @@ impl<T> Reloading<T> {
             }
         }
         check.error = result.clone().err();
-        result.unwrap_or(false)
+        result
     }
 
     fn replace_if_changed(&self, previous: &mut Vec<File>) -> Result<bool, FileError> {
