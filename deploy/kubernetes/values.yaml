@@ -16,7 +16,7 @@ cluster:
   # The name in the certificates (`trunkline certs init --cluster`).
   name: trunkline
   # The round-trip time between two datacenters is listed under one of them. Add new datacenters at the end, because the
-  # position of each is its ID as a Kafka broker.
+  # position of each is its ID as a Kafka broker. Before you delete an entry, set kafka.brokerOrder.
   datacenters:
     - { name: nyc, roundTripMs: { mci: 33, sea: 70 } }
     - { name: mci, roundTripMs: { sea: 72 } }
@@ -100,6 +100,9 @@ loadBalancers:
 kafka:
   # Serves Kafka's protocol. Use the same value in all datacenters.
   enabled: true
+  # The names of all datacenters, including removed ones, such as [nyc, mci, sea]. A name's position is its broker ID, and
+  # selects its port at the edge proxies, so add names only at the end. The default is the names in cluster.datacenters.
+  brokerOrder: []
 
 # Webhooks are off unless `allow` has an entry: docs/operations/security.md.
 webhooks:

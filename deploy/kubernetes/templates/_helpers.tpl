@@ -17,9 +17,9 @@ message-store: { port: 7106, named: true }
 probe: { port: 7108 }
 {{- end }}
 
-{{/* The last port for Kafka's clients. After 9092, there is one for each datacenter. */}}
+{{/* The last port for Kafka's clients. After 9092, there is one for each broker, including those of removed datacenters. */}}
 {{- define "trunkline.lastKafkaPort" -}}
-{{ add 9092 (len .Values.cluster.datacenters) }}
+{{ add 9092 (len (.Values.kafka.brokerOrder | default .Values.cluster.datacenters)) }}
 {{- end }}
 
 {{/* Is "true" if this release runs the backup, and otherwise empty. */}}
@@ -181,14 +181,18 @@ volumeMounts:
 {{- $seeds := list }}
 {{- $endpoints := list }}
 {{- $kafkaEndpoints := list }}
-{{- $brokers := list }}
+{{- $names := list }}
 {{- /* Only a load balancer has a record in the domain. */}}
 {{- $domain := ternary (printf ".%s" $root.Values.network.domain) "" $root.Values.loadBalancers.edge }}
 {{- range $root.Values.cluster.datacenters }}
 {{- $seeds = append $seeds (printf "%s-message-id-1:7104" .name) }}
 {{- $endpoints = append $endpoints (printf "%s=%s-edge:7101" .name .name) }}
 {{- $kafkaEndpoints = append $kafkaEndpoints (printf "%s=%s-edge:9092" .name .name) }}
-{{- $brokers = append $brokers (printf "%s=%s-edge%s:9092" .name .name $domain) }}
+{{- $names = append $names .name }}
+{{- end }}
+{{- $brokers := list }}
+{{- range $root.Values.kafka.brokerOrder | default $names }}
+{{- $brokers = append $brokers (printf "%s=%s-edge%s:9092" . . $domain) }}
 {{- end }}
 {{- if $node.clients }}
 {{- /* A new pod has no saved cluster map. In a network cut, it needs one of the local voters. */}}

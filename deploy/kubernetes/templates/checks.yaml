@@ -6,6 +6,9 @@
 {{- if has .name $names }}
 {{- fail (printf "cluster.datacenters lists %s twice" .name) }}
 {{- end }}
+{{- if and $.Values.kafka.brokerOrder (not (has .name $.Values.kafka.brokerOrder)) }}
+{{- fail (printf "kafka.brokerOrder lacks the datacenter %s; add new datacenters at its end" .name) }}
+{{- end }}
 {{- $names = append $names .name }}
 {{- end }}
 {{- range $index, $from := $cluster.datacenters }}

@@ -103,6 +103,8 @@ class Manifests(unittest.TestCase):
             ("backup: { url: /backups }", "/backup/url"),
             ('backup: { url: "https://example.com/backups" }', "/backup/url"),
             ("cluster: { datacenters: [{ name: nyc }, { name: nyc }] }", "lists nyc twice"),
+            ("kafka: { brokerOrder: [nyc, mci] }", "kafka.brokerOrder lacks the datacenter sea"),
+            ("kafka: { brokerOrder: [nyc, mci, sea, nyc] }", "/kafka/brokerOrder"),
             ('backup: { alertAfter: "48" }', "/backup/alertAfter"),
             ("backup: { recipients: [AGE-SECRET-KEY-1] }", "/backup/recipients"),
             ('backup: { recipients: [age1x], keySecretName: "" }', "backup.recipients needs backup.keySecretName"),
@@ -254,6 +256,19 @@ class Manifests(unittest.TestCase):
         self.assertIn("bind :9092-9094\n", nyc.files(workload(nyc, "edge")[1])["edge.cfg"])
         service = next(found for found in nyc.of_kind("Service") if rules.named(found) == "nyc-edge")
         self.assertEqual([port["port"] for port in service["spec"]["ports"]], [7101, 7120, 9092, 9093, 9094])
+
+    def test_removed_datacenter_keeps_its_broker_id_and_port(self):
+        def kafka(sea):
+            _, pod, edge = workload(sea, "edge", "sea")
+            service = next(found for found in sea.of_kind("Service") if rules.named(found) == "sea-edge")
+            brokers = sea.config(*workload(sea, "pop", "sea")[1:])["kafka"]["brokers"]
+            return brokers, sea.files(pod), edge["ports"], service, sea.of_kind("NetworkPolicy")
+
+        remaining = "cluster: { datacenters: [{ name: nyc, roundTripMs: { sea: 70 } }, { name: sea }] }"
+        sea = render("sea", remaining + "\nkafka: { brokerOrder: [nyc, mci, sea] }")
+        self.assertEqual(rules.check(sea), [])
+        self.assertEqual(kafka(sea), kafka(render("sea")))
+        self.assertEqual([rules.named(found) for found in sea.documents if "mci-" in json.dumps(found)], ["sea-pop"])
 
     def test_kafka_can_be_turned_off(self):
         nyc = render("nyc", "kafka: { enabled: false }")
