@@ -9,8 +9,8 @@ use crate::cluster::Cluster;
 use crate::config::{container_roles, require_valid_in_containers};
 use crate::files::{Files, GENERATED};
 
-/// The values that `helm-values` cannot set, because the map and the certificates depend on them.
-pub(crate) const RESERVED_VALUES: [&str; 14] = [
+/// The values that `helm-values` cannot set, because the map, the certificates and the broker IDs depend on them.
+pub(crate) const RESERVED_VALUES: [&str; 15] = [
     "datacenter",
     "cluster.name",
     "cluster.datacenters",
@@ -21,6 +21,7 @@ pub(crate) const RESERVED_VALUES: [&str; 14] = [
     "cluster.positionGroups",
     "cluster.storeWorkers",
     "archive.locations",
+    "kafka.brokerOrder",
     "network.domain",
     "roles.message-id.replicas",
     "roles.subscription-position.replicas",
@@ -68,6 +69,11 @@ fn shared_values(cluster: &Cluster) -> Value {
         "kafka": { "enabled": cluster.serves_kafka },
         "network": { "domain": cluster.containers.domain },
     });
+    // Removed datacenters keep their positions, so that the later brokers keep their IDs and ports.
+    if cluster.brokers.len() > cluster.datacenters.len() {
+        let names: Vec<&str> = cluster.brokers.iter().map(|(name, ..)| name.as_str()).collect();
+        values["kafka"]["brokerOrder"] = json!(names);
+    }
     if !map.archive.is_empty() {
         values["archive"] = json!({ "locations": map.archive });
     }

@@ -217,6 +217,29 @@ fn removed_datacenter_remains_only_a_broker() {
 }
 
 #[test]
+fn removed_datacenter_remains_only_in_the_broker_order_of_the_chart() {
+    let text = |removed: bool| {
+        format!(
+            "name = 'prod'\nplatform = 'kubernetes'\ndomain = 'example.com'\n\
+             [[datacenters]]\nname = 'fra'\nremoved = {removed}\n\
+             [[datacenters]]\nname = 'ams'\nround-trip-ms.fra = 8\n"
+        )
+    };
+    let values = generate_file(&text(false), "values/ams.yaml").unwrap();
+    assert!(!values.contains("brokerOrder"), "{values}");
+
+    let values = generate_file(&text(true), "values/ams.yaml").unwrap();
+    assert!(values.contains("  brokerOrder:\n    - \"fra\"\n    - \"ams\"\n"), "{values}");
+    assert_eq!(values.matches("\"fra\"").count(), 1, "{values}");
+    let error = generate_file(&text(true), "values/fra.yaml").unwrap_err();
+    assert!(error.contains("gives no file"), "{error}");
+
+    let reordered = format!("{}[helm-values.kafka]\nbrokerOrder = ['ams']", text(true));
+    let error = generate_file(&reordered, "values/ams.yaml").unwrap_err();
+    assert!(error.contains("kafka.brokerOrder cannot be set here"), "{error}");
+}
+
+#[test]
 fn edits_keep_every_secret() {
     let directory = TempDir::new().unwrap();
     let secrets =

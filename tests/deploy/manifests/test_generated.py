@@ -10,7 +10,7 @@ from pathlib import Path
 
 import rules
 import yaml
-from test_manifests import ROOT, TRUNKLINE, render
+from test_manifests import ROOT, TRUNKLINE, render, workload
 
 # YAML reads the second name as a boolean, unless it is quoted.
 NAMES = ("eu-west-1", "no", "lon", "par", "waw")
@@ -123,6 +123,13 @@ class Generated(unittest.TestCase):
             self.assertEqual(nodes_by_name(datacenter.map()), nodes_by_name((output / "map.toml").read_text()))
             if text in texts:
                 self.assertEqual(rules.check(datacenter), [])
+
+    def test_chart_keeps_the_position_of_a_removed_datacenter(self):
+        text = description(3, 'platform = "kubernetes"\ndomain = "example.com"').replace('name = "no"', 'name = "no"\nremoved = true')
+        lon = render("lon", (self.generate(text) / "values/lon.yaml").read_text())
+        brokers = lon.config(*workload(lon, "pop", "lon")[1:])["kafka"]["brokers"]
+        self.assertEqual(brokers, ",".join(f"{name}={name}-edge.example.com:9092" for name in NAMES[:3]))
+        self.assertEqual([found["name"] for found in tomllib.loads(lon.map())["datacenters"]], ["eu-west-1", "lon"])
 
     def test_files_from_windows_give_the_same_result(self):
         text = description(3, machines=MACHINE)

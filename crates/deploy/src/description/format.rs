@@ -220,7 +220,6 @@ impl Description {
                     ("client-address", entry.client_address.is_some(), MACHINES),
                     ("base-port", entry.base_port.is_some(), MACHINES),
                     ("kafka-port", entry.kafka_port.is_some(), MACHINES),
-                    ("removed", entry.removed, MACHINES),
                 ],
             )?;
         }
