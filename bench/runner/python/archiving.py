@@ -21,15 +21,17 @@ from pathlib import Path
 from typing import Any, Self
 
 from harness.archive import SHORT_LOCAL_RETENTION, archive_flags, archive_status, wait_archived
-from harness.client import MIB, Client, wait_until
+from harness.client import MIB, ApiError, Client, wait_until
 from harness.cluster import Dev, file_sizes
 from harness.measurement import MB, PATIENCE, Stores, log, payload, run_benchmark
 from harness.object_store import Seaweed, SlowProxy, location_url, new_prefix, write_credentials
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
 STORE = "nyc-store1"
 # The messages of each replayed partition, their size, and the messages in one push.
 FULL_COUNT, SIZE, BATCH = 200_000, 5000, 100
 ROUNDS, COLD_READS = 3, 10
+PRODUCER = b"archive-producer"
 # The last messages of a topic are archived too, and no replay comes from the cache of recent records.
 FLAGS = [*archive_flags({"object-bytes-min": "1B"}), "--set=message-store.record-cache-bytes=16MiB"]
 REQUIRED_LOAD = "--rate 723 --size 5kB --vary-size --topics 5000 --polling 10 --duration 110s"
@@ -65,11 +67,16 @@ def fill(client: Client, count: int, size: int = SIZE, batch: int = BATCH) -> Cl
     """Pushes `count` messages to a topic that stays local until `archive` is called."""
     wait_until(lambda: client.CreateTopic(options={"keep_local": True}))
 
-    def push(first: int) -> None:
-        client.push(*(payload(0, number, size) for number in range(first, min(first + batch, count))))
+    def push(first: int) -> bool:
+        numbers = range(first, min(first + batch, count))
+        messages = [{"payload": payload(0, number, size), "producer_id": PRODUCER, "producer_sequence": number + 1} for number in numbers]
+        # The pushes are as fast as possible, so the cluster rejects some.
+        with contextlib.suppress(ApiError):
+            return not any(result.HasField("error") for result in client.Push(messages=messages, ack_level=ACK_LEVEL_ORDERED).results)
+        return False
 
     with ThreadPoolExecutor(16) as pool:
-        list(pool.map(push, range(0, count, batch)))
+        list(pool.map(lambda first: wait_until(partial(push, first), PATIENCE), range(0, count, batch)))
     return client
 
 

@@ -41,6 +41,9 @@ class Seaweed(Cluster):
         command += ["-volume.max=64", "-volume.minFreeSpace=0"]
         self.spawn("weed", command + [f"-{name}={port}" for name, port in ports.items()], CREDENTIALS)
         wait_until(lambda: self.request("PUT", check=False).returncode == 0, 2 * TIMEOUT)
+        # The first write makes the server create volumes, and the next one waits about 20 s for that.
+        for name in ("first", "second"):
+            self.write("ready", name, b"ready")
         return self
 
     def request(self, method, path="", content=None, check=True):
