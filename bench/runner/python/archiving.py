@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from harness.archive import SHORT_LOCAL_RETENTION, archive_flags, archive_status, wait_archived
-from harness.client import MIB, ApiError, Client, wait_until
+from harness.client import MIB, TIMEOUT, ApiError, Client, wait_until
 from harness.cluster import Dev, file_sizes
 from harness.measurement import MB, PATIENCE, Stores, log, payload, run_benchmark
 from harness.object_store import Seaweed, SlowProxy, location_url, new_prefix, write_credentials
@@ -127,13 +127,32 @@ def measure_reads(cluster: OneStore, proxy: SlowProxy, count: int) -> dict[str, 
     }
 
 
+def table_sizes(cluster: OneStore) -> dict[Path, int]:
+    return {path: size for path, size in file_sizes(cluster.data(STORE)).items() if path.suffix == ".sst"}
+
+
+def await_compaction(cluster: OneStore) -> None:
+    """Waits until RocksDB has compacted its largest file, and has thus dropped the rows of archived messages.
+
+    It does that after a fixed number of flushes, each of which a push and a restart cause here."""
+    # Packs the journal at once, and not after five minutes.
+    cluster.store_flags.append("--set=message-store.journal-bytes=1KiB")
+    tables, client = table_sizes(cluster), cluster.client(topic="light")
+    largest, deadline = max(tables, key=tables.__getitem__), time.monotonic() + 4 * TIMEOUT
+    client.CreateTopic(options={"keep_local": True})
+    while largest.exists():
+        assert time.monotonic() < deadline, "RocksDB does not compact"
+        client.push(b"flushed")
+        cluster.clear_caches()
+
+
 def footprint(cluster: OneStore, count: int, size: int) -> tuple[int, int, int]:
     """Archives messages, and returns the number of objects, and the store's memory and index after a restart."""
     archive(fill(cluster.client(), count, size, batch=10), count)
     wait_until(lambda: cluster.metric(STORE, "storage_live_bytes") < MIB, PATIENCE)
+    await_compaction(cluster)
     cluster.clear_caches()
-    index = sum(size for path, size in file_sizes(cluster.data(STORE)).items() if path.suffix == ".sst")
-    return int(archive_status(cluster)["objects"]), cluster.peak_memory(STORE), index
+    return int(archive_status(cluster)["objects"]), cluster.peak_memory(STORE), sum(table_sizes(cluster).values())
 
 
 def measure_interference(cluster: Dev, count: int) -> dict[str, float]:
