@@ -319,6 +319,15 @@ pub trait Storage: Send + Sync + 'static {
         self.scan_ranges(family, ranges, limit)
     }
 
+    /// Waits like a [`Self::replay`], for one that reads from an object store instead. Returns the number of bytes that it may
+    /// read. The caller then calls [`Self::charge_replay`].
+    fn admit_replay(&self) -> BoxFuture<'static, Result<usize, StorageError>> {
+        Box::pin(async { Ok(usize::MAX) })
+    }
+
+    /// Counts the bytes of an [admitted](Self::admit_replay) replay toward the limit that all replays share.
+    fn charge_replay(&self, _bytes: usize) {}
+
     /// Returns the rows of several key ranges, in the order of the ranges, until `limit` is reached. This costs much less
     /// than a scan of each range, above all if they are in ascending order.
     fn scan_ranges(

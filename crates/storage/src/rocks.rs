@@ -299,6 +299,15 @@ impl Storage for RocksStorage {
         Box::pin(reader::replay(self.shared.clone(), family, parts, limit))
     }
 
+    fn admit_replay(&self) -> BoxFuture<'static, Result<usize, StorageError>> {
+        Box::pin(reader::admit_replay(self.shared.clone()))
+    }
+
+    fn charge_replay(&self, bytes: usize) {
+        self.shared.replay_limiter.charge(bytes);
+        self.shared.replay_limiter.charge_turn(bytes);
+    }
+
     fn scan_ranges(
         &self,
         family: ColumnFamily,

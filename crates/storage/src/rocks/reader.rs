@@ -114,9 +114,23 @@ pub(super) async fn replay(
     };
     let (rows, bytes, took) = run_blocking(permit, read).await?;
     if family.yields_early {
-        limiter.finish_turn(bytes, queued_at.elapsed().saturating_sub(took));
+        limiter.charge_turn(bytes);
+        limiter.record_wait(queued_at.elapsed().saturating_sub(took));
     }
     Ok(rows)
+}
+
+/// Takes the turn of a [`replay`] that reads nothing from this disk, and returns the number of bytes that it may read.
+pub(super) async fn admit_replay(shared: Arc<Shared>) -> Result<usize, StorageError> {
+    let limiter = &shared.replay_limiter;
+    let turn_bytes = limiter.wait_for_turn().await;
+    let permit = shared.replays.clone().acquire_owned().await.map_err(|_| closed())?;
+    let bytes = turn_bytes.min(limiter.acquire().await);
+    // The move to the pool and back shows whether cores are free.
+    let queued_at = Instant::now();
+    run_blocking(permit, || Ok(())).await?;
+    limiter.record_wait(queued_at.elapsed());
+    Ok(bytes)
 }
 
 pub(super) async fn run_blocking<T: Send + 'static>(

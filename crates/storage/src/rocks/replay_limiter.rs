@@ -116,11 +116,15 @@ impl ReplayLimiter {
         SHORT_TURN_BYTES
     }
 
-    /// Records that a turn has read `bytes`, and has waited for cores for `wait`.
-    pub(super) fn finish_turn(&self, bytes: usize, wait: Duration) {
+    /// Records that a turn has read `bytes`.
+    pub(super) fn charge_turn(&self, bytes: usize) {
         if self.lowered_rate().is_some() {
             self.turns.charge(bytes as u64);
         }
+    }
+
+    /// Records that a turn has waited for cores for `wait`.
+    pub(super) fn record_wait(&self, wait: Duration) {
         let mut mean = self.mean_wait.locked();
         *mean = (*mean * (AVERAGED_TURNS - 1) + wait.min(WAIT_MAX)) / AVERAGED_TURNS;
     }
@@ -201,7 +205,7 @@ mod tests {
             [(90, 0, None), (200, 0, Some(16)), (5_000, 0, Some(4)), (5_000, 2, Some(12)), (5_000, 20, None)]
         {
             let limiter = ReplayLimiter::new(ByteSize::mib(64));
-            (0..1_000).for_each(|_| limiter.finish_turn(0, Duration::from_micros(wait_micros)));
+            (0..1_000).for_each(|_| limiter.record_wait(Duration::from_micros(wait_micros)));
             assert_eq!(limiter.wait_for_turn().await, usize::MAX, "nothing is written");
             sleep(BURST).await;
             limiter.record_write(written_mib << 20);
@@ -217,10 +221,10 @@ mod tests {
     async fn short_turns_do_not_delay_other_replays() {
         let limiter = ReplayLimiter::new(ByteSize::mib(64));
         limiter.record_write(0);
-        limiter.finish_turn(0, WAIT_MAX);
+        limiter.record_wait(WAIT_MAX);
         assert_eq!(limiter.wait_for_turn().await, SHORT_TURN_BYTES);
         let started = Instant::now();
-        limiter.finish_turn(2 << 20, WAIT_MAX);
+        limiter.charge_turn(2 << 20);
         limiter.acquire().await;
         assert_eq!(started.elapsed(), Duration::ZERO);
         limiter.wait_for_turn().await;

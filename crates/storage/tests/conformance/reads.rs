@@ -159,3 +159,19 @@ async fn replay_is_throttled_only_while_messages_are_written() {
         assert_eq!(started.elapsed() > Duration::from_secs(90), is_throttled, "{family:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn replay_from_elsewhere_shares_the_limit() {
+    let directory = tempfile::tempdir().unwrap();
+    let store =
+        open_with(directory.path(), &Options { replay_rate_limit: ByteSize(1_000), ..Options::small() });
+    assert_eq!(store.admit_replay().await.unwrap(), usize::MAX, "nothing is being written");
+    let mut batch = Batch::new();
+    batch.put(SMALL, key(1, 1), noise(1, 100));
+    store.write(batch).await.unwrap();
+    assert!(store.admit_replay().await.unwrap() <= 256 << 10);
+    store.charge_replay(100_000);
+    let (started, all) = (Instant::now(), vec![KeyRange { from: key(1, 0), to: key(2, 0), rows: 9 }]);
+    store.replay(SMALL, all, ScanLimit::rows(9)).await.unwrap();
+    assert!(started.elapsed() > Duration::from_secs(90));
+}

@@ -380,6 +380,14 @@ impl Storage for JournaledStorage {
         }
     }
 
+    fn admit_replay(&self) -> BoxFuture<'static, Result<usize, StorageError>> {
+        self.0.disk.admit_replay()
+    }
+
+    fn charge_replay(&self, bytes: usize) {
+        self.0.disk.charge_replay(bytes);
+    }
+
     fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
         self.0.disk.verify(cursor)
     }

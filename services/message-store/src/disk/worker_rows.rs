@@ -116,6 +116,14 @@ impl Storage for WorkerRows {
         without_worker(self.disk.replay(family, self.stored_ranges(ranges), limit))
     }
 
+    fn admit_replay(&self) -> BoxFuture<'static, Result<usize, StorageError>> {
+        self.disk.admit_replay()
+    }
+
+    fn charge_replay(&self, bytes: usize) {
+        self.disk.charge_replay(bytes);
+    }
+
     fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
         self.disk.verify(cursor)
     }

@@ -9,7 +9,7 @@ use trunkline_api::Message as _;
 use trunkline_ordering::store::TopicIndex;
 use trunkline_types::MessageId;
 use trunkline_types::archive::ArchivedObject;
-use trunkline_wire::internal::{ReadRequest, ReadResponse};
+use trunkline_wire::internal::{ReadRequest, ReadResponse, SelectedBatch};
 
 use super::{Objects, batches_from, ids_of, overlapping, select};
 use crate::error::StoreError;
@@ -38,9 +38,32 @@ pub(in crate::read) fn look_up(topic: &TopicIndex, from: MessageId) -> Vec<Archi
     objects
 }
 
+fn batch_bytes(response: &ReadResponse) -> usize {
+    response.batches.iter().map(SelectedBatch::encoded_len).sum()
+}
+
 impl Objects<'_> {
     /// Fills `response` with messages of the first of `objects`, from its `first_id` on.
+    ///
+    /// A read that continues an earlier one shares the rate of the replays from disk. Its read-ahead then follows that rate too.
     pub(in crate::read) async fn read(
+        &self,
+        request: &ReadRequest,
+        response: ReadResponse,
+        objects: &[ArchivedObject],
+    ) -> Result<FoundMessages, StoreError> {
+        let (cache, storage) = (&self.rpc.object_cache, &self.rpc.storage);
+        let is_sequential = cache.readers().window(self.topic, MessageId(response.first_id)).is_some();
+        if !is_sequential {
+            return self.read_admitted(request, response, objects).await;
+        }
+        let max_bytes = storage.admit_replay().await?.min(read_limits(request).1) as u64;
+        let found = self.read_admitted(&ReadRequest { max_bytes, ..*request }, response, objects).await?;
+        storage.charge_replay(batch_bytes(&found.response));
+        Ok(found)
+    }
+
+    async fn read_admitted(
         &self,
         request: &ReadRequest,
         response: ReadResponse,
@@ -82,7 +105,7 @@ impl Objects<'_> {
         if ids.end == object.end {
             cache.release_footer(&footer);
         }
-        let bytes = found.response.batches.iter().map(|batch| batch.encoded_len() as u64).sum();
+        let bytes = batch_bytes(&found.response) as u64;
         cache.count_read(bytes);
         cache.readers().record_read(self.topic, ids, bytes);
         Ok(found)
