@@ -14,6 +14,7 @@ import statistics
 import subprocess
 import threading
 import time
+from collections import ChainMap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -34,7 +35,8 @@ ROUNDS, COLD_READS = 3, 10
 PRODUCER = b"archive-producer"
 # The last messages of a topic are archived too, and no replay comes from the cache of recent records.
 FLAGS = [*archive_flags({"object-bytes-min": "1B"}), "--set=message-store.record-cache-bytes=16MiB"]
-REQUIRED_LOAD = "--rate 723 --size 5kB --vary-size --topics 5000 --polling 10 --duration 110s"
+REQUIRED_LOAD = "--rate 723 --size 5kB --vary-size --topics 5000 --polling 10"
+LOAD_SECONDS = 110
 
 
 class OneStore(Stores):
@@ -155,29 +157,48 @@ def footprint(cluster: OneStore, count: int, size: int) -> tuple[int, int, int]:
     return int(archive_status(cluster)["objects"]), cluster.peak_memory(STORE), sum(table_sizes(cluster).values())
 
 
+def store_total(cluster: Dev, counter: str) -> float:
+    samples = ChainMap(*map(cluster.metrics, cluster.admins.values()))
+    return float(sum(value for name, value in samples.items() if name.startswith(f"trunkline_message_store_{counter}_total")))
+
+
+@contextlib.contextmanager
+def required_load(cluster: Dev) -> Iterator[dict[str, Any]]:
+    """Enters the block when the load has created its topics and pushes. Yields its report, which is filled at the end."""
+    report: dict[str, Any] = {}
+    before = store_total(cluster, "records_appended")
+    command = [cluster.binary, "bench", *REQUIRED_LOAD.split(), f"--duration={LOAD_SECONDS}s", "--json"]
+    with subprocess.Popen(command, env=cluster.cli_env(), stdout=subprocess.PIPE) as load:
+        while store_total(cluster, "records_appended") == before and load.poll() is None:
+            time.sleep(1)
+        yield report
+        report |= json.loads(load.communicate(timeout=PATIENCE)[0])
+
+
 def measure_interference(cluster: Dev, count: int) -> dict[str, float]:
     """Applies the required load alone, and then while one partition is archived and another one is replayed."""
     replayed, old = archive(fill(cluster.client(topic="replayed"), count), count), fill(cluster.client(topic="old"), count)
-
-    def apply_load() -> Any:
-        command = [cluster.binary, "bench", *REQUIRED_LOAD.split(), "--json"]
-        return json.loads(subprocess.run(command, env=cluster.cli_env(), stdout=subprocess.PIPE, timeout=PATIENCE).stdout)
-
-    alone, ended = apply_load(), threading.Event()
+    with required_load(cluster) as alone:
+        pass
+    ended = threading.Event()
 
     def replay_until_the_end() -> None:
         while not ended.is_set():
             replay(replayed, count)
 
-    with ThreadPoolExecutor() as pool:
+    counters = {"archived": "archive_uploaded_bytes", "replayed": "archive_read_bytes"}
+    before = {name: store_total(cluster, counter) for name, counter in counters.items()}
+    with ThreadPoolExecutor() as pool, required_load(cluster) as contended:
         replaying = pool.submit(replay_until_the_end)
-        start_archiving(old)
         try:
-            contended = apply_load()
+            start_archiving(old)
+            time.sleep(LOAD_SECONDS)
+            moved = {name: store_total(cluster, counter) - before[name] for name, counter in counters.items()}
         finally:
             ended.set()
-        replaying.result()
-    return {f"{call} p99, relative to the load alone": contended[call]["p99Ms"] / alone[call]["p99Ms"] for call in ("push", "pop")}
+    replaying.result()
+    ratios = {f"{call} p99, relative to the load alone": contended[call]["p99Ms"] / alone[call]["p99Ms"] for call in ("push", "pop")}
+    return ratios | {f"{name} beside the load, MB/s": size / MB / LOAD_SECONDS for name, size in moved.items()}
 
 
 def run(seaweed: Seaweed, scale: float) -> dict[str, dict[str, float]]:

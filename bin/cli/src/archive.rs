@@ -126,8 +126,8 @@ fn write_result(response: &SetArchiveLocationsResponse, out: &mut dyn Write) -> 
     if response.locations.iter().any(|location| !location.previous_url.is_empty()) {
         writeln!(
             out,
-            "\nKeep a previous location while `trunkline status` lists it. Then delete its objects yourself, unless the new URL \
-             names the same place."
+            "\nKeep a previous location while `trunkline status` lists it. Then delete its objects yourself, unless any URL \
+             in use names the same place."
         )?;
     }
     Ok(())
