@@ -57,7 +57,7 @@ def test_readers_get_the_same_messages(cluster, topic):
 
     files = object_files(cluster, client.GetTopic().topic.topic_id)
     assert len(files) > 1 and not any(b"secret text" in file.read_bytes() for file in files)
-    assert int(archive_status(cluster)["archivedBytes"]) > 3 * MIB
+    wait_until(lambda: int(archive_status(cluster)["archivedBytes"]) > 3 * MIB)
 
 
 def test_seeks_find_the_same_messages(cluster, topic):
