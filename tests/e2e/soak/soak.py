@@ -55,6 +55,7 @@ SERIES = {
 SETTINGS = """
 [message-store]
 record-cache-bytes = "32MiB"
+journal-bytes = "512KiB"
 [message-store.archive]
 cache-bytes = "16MiB"
 object-bytes = "4MiB"

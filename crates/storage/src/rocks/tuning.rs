@@ -109,10 +109,13 @@ pub(super) fn family_options(
     tuned.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_FILES);
     tuned.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_FILES);
     tuned.set_level_zero_stop_writes_trigger(L0_SLOWDOWN_FILES / 3 * 4);
-    tuned.set_compression_type(match options.compression {
+    let compression = match options.compression {
         Compression::None => DBCompressionType::None,
         Compression::Lz4 => DBCompressionType::Lz4,
-    });
+    };
+    // Level 0 is not compressed, so that RocksDB must rewrite its files. With ascending keys it would otherwise only move them to the
+    // last level, and never drop their tombstones. The last entry applies to all further levels.
+    tuned.set_compression_per_level(&[DBCompressionType::None, compression]);
     if let Some(prefix) = family.map(|family| usize::from(family.prefix)).filter(|prefix| *prefix > 0) {
         tuned.set_prefix_extractor(SliceTransform::create_fixed_prefix(prefix));
     }
@@ -185,6 +188,23 @@ mod tests {
                 database.flush_cf(&handle).unwrap();
             }
         }
+    }
+
+    #[test]
+    fn tombstones_with_ascending_keys_leave_no_files() {
+        let (directory, options) = (tempfile::tempdir().unwrap(), Options::small());
+        let family = ColumnFamily::new("rows");
+        let (database, _) =
+            open(directory.path(), &[family], &options, &SharedMemory::new(&options)).unwrap();
+        let handle = database.cf_handle(family.name).unwrap();
+        for key in 0..3 * L0_COMPACTION_FILES {
+            database.put_cf(&handle, key.to_be_bytes(), "row").unwrap();
+            database.delete_cf(&handle, key.to_be_bytes()).unwrap();
+            database.flush_cf(&handle).unwrap();
+        }
+        database.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+        let files = i32::try_from(database.live_files().unwrap().len()).unwrap();
+        assert!(files < L0_COMPACTION_FILES, "{files}");
     }
 
     #[test]
