@@ -43,7 +43,13 @@ impl KeyRing for KeyFile {
     }
 
     fn decrypt(&self, encrypted: &[u8]) -> Result<ObjectKey, KeyError> {
-        let key = self.file()?.fresh().decrypt(encrypted).and_then(|key| key.try_into().ok());
+        let file = self.file()?;
+        let decrypted = file.fresh().decrypt(encrypted).or_else(|| {
+            // Another store may already use a key that was added since the last check.
+            file.reload();
+            file.get().decrypt(encrypted)
+        });
+        let key = decrypted.and_then(|key| key.try_into().ok());
         key.map(ObjectKey).ok_or_else(|| KeyError(NO_KEY_FITS.to_owned()))
     }
 }
@@ -110,6 +116,15 @@ mod tests {
         }
         replace(&file, &good).await;
         assert!(ring.generate().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn added_key_decrypts_before_the_next_check() {
+        let (new, (ring, file)) = (generate_key(), load(&generate_key()));
+        let (other_store, _file) = load(&new);
+        let (key, encrypted) = other_store.unwrap().generate().unwrap();
+        fs::write(&file, new).unwrap();
+        assert_eq!(ring.unwrap().decrypt(&encrypted).unwrap().0, key.0);
     }
 
     #[test]
