@@ -172,6 +172,8 @@ def test_key_rotates_without_a_restart(cluster, seaweed):
     cluster.certs_command("certs", "add-archive-key")
     wait_until(lambda: have_markers_keys(2), PATIENCE)
     both = cluster.archive("both")
+    # A write of a marker that began before the new key was added can have arrived late.
+    wait_until(lambda: have_markers_keys(2), PATIENCE)
     cluster.key_file.write_text(cluster.key_file.read_text().removeprefix(old_key))
     wait_until(lambda: have_markers_keys(1), PATIENCE)
     new = cluster.archive("new")
