@@ -320,6 +320,7 @@ impl Cluster {
         threads: &Threads,
         tracer: Tracer,
     ) -> Result<Self, StartupError> {
+        let load = trunkline_ports::Load::new(options.overload.queue_delay);
         let env = Environment {
             cluster_name: CLUSTER.to_owned(),
             seeds: layout.seeds(),
@@ -327,8 +328,8 @@ impl Cluster {
             probe_credentials: options.probe.credentials(None),
             webhooks: WebhookFiles::load(&options.pop, CLUSTER)?,
             archive: Some(archive),
-            batching: trunkline_ports::Batching::new(options.batching.interval),
-            load: trunkline_ports::Load::new(options.overload.queue_delay),
+            batching: trunkline_ports::Batching::new(options.batching.interval, &load),
+            load,
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),

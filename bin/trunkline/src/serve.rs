@@ -153,12 +153,13 @@ impl Server {
         let mut options = config.options();
         let databases = roles.iter().filter(|role| role.is_stateful()).count();
         limit_open_files(&mut options.storage, databases);
+        let load = trunkline_ports::Load::new(options.overload.queue_delay);
         let env = Environment {
             cluster_name: config.cluster.name.clone(),
             seeds: config.cluster.seeds.clone(),
             memory: SharedMemory::new(&options.storage),
-            batching: trunkline_ports::Batching::new(options.batching.interval),
-            load: trunkline_ports::Load::new(options.overload.queue_delay),
+            batching: trunkline_ports::Batching::new(options.batching.interval, &load),
+            load,
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),

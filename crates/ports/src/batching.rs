@@ -4,8 +4,9 @@
 //! traffic and a WAN therefore holds back work that is not urgent until the next *tick*, unless that work follows a pause
 //! ([`FlushSchedule`]). Work that is ready together always shares a frame or an fsync.
 //!
-//! The CPU load plays no part, because any CPU time that is saved would then be spent on smaller batches. The policy
-//! affects only performance. See `docs/internals/transport-and-batching.md`.
+//! The CPU load plays no part while there is enough CPU time, because any that is saved would then be spent on smaller
+//! batches. Without enough, work waits in any case, so the node batches at any rate, with longer ticks.
+//! The policy affects only performance. See `docs/internals/transport-and-batching.md`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -16,12 +17,16 @@ use tokio::time::Instant;
 use trunkline_types::limits::BACKGROUND_LINGER;
 use trunkline_types::{ClusterMap, MutexExt as _, RateMeter};
 
+use crate::load::Load;
+
 /// Traffic stays dense for this long after its rate has fallen, so that a node does not switch back and forth.
 const DENSE_FOR: Duration = Duration::from_secs(1);
+/// How many times longer all intervals are while the node is short of CPU time.
+const STRETCH: u32 = 2;
 
 /// Derives the interval between a node's ticks from the round trip to other datacenters. Clones share the state.
 ///
-/// The interval is at most half of a round trip, so that batching adds only a share of the latency that the WAN causes
+/// The interval is normally at most half of a round trip, so that batching adds only a share of the latency that the WAN causes
 /// anyway. It is a power of two of milliseconds, so that the ticks of a longer interval are also ticks of the shorter ones.
 #[derive(Clone, Debug)]
 pub struct Batching {
@@ -33,6 +38,7 @@ pub struct Batching {
     /// The shortest round trip between two datacenters, or 0 if there is none.
     round_trip_micros: Arc<AtomicU64>,
     traffic: Arc<Traffic>,
+    load: Load,
 }
 
 /// The rate at which work arrives at one node.
@@ -42,6 +48,8 @@ struct Traffic {
     dense_from: AtomicU32,
     /// The time from the origin until which the traffic is dense.
     dense_until_micros: AtomicU64,
+    /// The time from the origin until which the intervals are stretched.
+    stretched_until_micros: AtomicU64,
 }
 
 impl Traffic {
@@ -50,6 +58,7 @@ impl Traffic {
             rate: Mutex::new(RateMeter::new(Instant::now())),
             dense_from: AtomicU32::new(Batching::DEFAULT_DENSE_FROM),
             dense_until_micros: AtomicU64::new(0),
+            stretched_until_micros: AtomicU64::new(0),
         })
     }
 }
@@ -65,8 +74,9 @@ impl Batching {
     /// fire, so its completion starts the next one.
     pub const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
 
-    /// Creates a policy whose ticks are at most `interval_max` apart. Below 1 ms, the node never waits for a tick.
-    pub fn new(interval_max: Duration) -> Self {
+    /// Creates a policy whose ticks are at most `interval_max` apart, unless `load` is short of CPU time. Below 1 ms, the node
+    /// never waits for a tick.
+    pub fn new(interval_max: Duration, load: &Load) -> Self {
         Self {
             origin: Instant::now(),
             interval_max,
@@ -74,6 +84,7 @@ impl Batching {
             linger_max: BACKGROUND_LINGER,
             round_trip_micros: Arc::default(),
             traffic: Traffic::new(),
+            load: load.clone(),
         }
     }
 
@@ -119,10 +130,25 @@ impl Batching {
     pub fn record_traffic(&self, count: usize) {
         let (mut rate, now) = (self.traffic.rate.locked(), Instant::now());
         rate.add(count as f64, now);
-        if rate.per_second(now) >= f64::from(self.traffic.dense_from.load(Ordering::Relaxed)) {
-            let until = micros(now.saturating_duration_since(self.origin) + DENSE_FOR);
+        let until = micros(now.saturating_duration_since(self.origin) + DENSE_FOR);
+        let is_short_of_cpu = self.load.has_been_short_of_cpu();
+        if is_short_of_cpu {
+            self.traffic.stretched_until_micros.fetch_max(until, Ordering::Relaxed);
+        }
+        if is_short_of_cpu
+            || rate.per_second(now) >= f64::from(self.traffic.dense_from.load(Ordering::Relaxed))
+        {
             self.traffic.dense_until_micros.fetch_max(until, Ordering::Relaxed);
         }
+    }
+
+    /// Returns how many times longer than normal the intervals and lingers are.
+    pub fn stretch(&self) -> u32 {
+        self.stretch_at(micros(self.origin.elapsed()))
+    }
+
+    fn stretch_at(&self, elapsed_micros: u64) -> u32 {
+        if elapsed_micros < self.traffic.stretched_until_micros.load(Ordering::Relaxed) { STRETCH } else { 1 }
     }
 
     /// Returns whether so much work arrives that batching pays off.
@@ -139,12 +165,16 @@ impl Batching {
     /// the node is not batching.
     pub fn interval(&self) -> Duration {
         let round_trip = self.round_trip_micros.load(Ordering::Relaxed);
-        if round_trip < micros(Self::ROUND_TRIP_MIN) || !self.has_dense_traffic() {
+        if round_trip < micros(Self::ROUND_TRIP_MIN) {
+            return Duration::ZERO;
+        }
+        let elapsed = micros(self.origin.elapsed());
+        if elapsed >= self.traffic.dense_until_micros.load(Ordering::Relaxed) {
             return Duration::ZERO;
         }
         let ms = (round_trip / 2).min(micros(self.interval_max)) / 1_000;
         let interval = Duration::from_millis(ms.checked_ilog2().map_or(0, |exponent| 1 << exponent));
-        self.linger_max.min(interval * self.factor)
+        self.linger_max.min(interval * self.factor) * self.stretch_at(elapsed)
     }
 
     /// Returns whether the node is batching.
@@ -170,7 +200,7 @@ impl Batching {
 
 impl Default for Batching {
     fn default() -> Self {
-        Self::new(Self::DEFAULT_INTERVAL_MAX)
+        Self::new(Self::DEFAULT_INTERVAL_MAX, &Load::default())
     }
 }
 
@@ -235,6 +265,7 @@ fn micros(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::Resource;
 
     fn batching(is_dense: bool, round_trip_ms: u64) -> Batching {
         let batching = Batching::default();
@@ -262,6 +293,24 @@ mod tests {
                 batching.record_traffic(1);
             }
             assert_eq!((batching.is_busy(), other.is_busy()), (is_busy, false), "every {period_ms} ms");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lasting_shortage_of_cpu_time_stretches_the_ticks_at_any_rate() {
+        let load = Load::default();
+        let batching = Batching::new(Batching::DEFAULT_INTERVAL_MAX, &load).for_another_node();
+        batching.set_round_trip(Duration::from_millis(70));
+        for (percent, seconds, expected_ms) in
+            [(50, 30, [0, 0]), (0, 30, [0, 0]), (200, 1, [0, 0]), (100, 5, [32, 128]), (0, 5, [0, 0])]
+        {
+            load.record(Resource::Cpu, Duration::from_millis(percent), Duration::from_millis(100));
+            for _ in 0..10 * seconds {
+                tokio::time::advance(Duration::from_millis(100)).await;
+                batching.record_traffic(1);
+            }
+            let intervals = [batching.interval(), batching.slower(16).interval()];
+            assert_eq!(intervals.map(|each| each.as_millis()), expected_ms, "{percent}% for {seconds} s");
         }
     }
 

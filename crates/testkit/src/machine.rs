@@ -21,7 +21,8 @@ impl Machine {
     /// Creates a machine that can poll `polls_per_second` tasks. `process` measures its load, as a real process does.
     pub fn start(process: &SimulatedProcess, polls_per_second: u64) -> Self {
         let cpu = Bandwidth::new(polls_per_second * POLL_COST_BYTES as u64);
-        let machine = Self { cpu, batching: Batching::default(), load: Load::default() };
+        let load = Load::default();
+        let machine = Self { cpu, batching: Batching::new(Batching::DEFAULT_INTERVAL_MAX, &load), load };
         process.run_on(machine.cpu.clone());
         process.process().spawn("cpu-pressure", machine.load.clone().measure_cpu());
         machine

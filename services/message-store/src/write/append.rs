@@ -572,7 +572,7 @@ impl Primary {
 
     /// Measures the delays, and sends the queued results. Drops streams that are closed or too far behind.
     pub(crate) fn flush(&mut self, store: &StoreState, wan_delay: Duration) {
-        self.delays.measure(store, wan_delay, &self.ctx.load);
+        self.delays.measure(store, wan_delay, self.ctx.batching.stretch(), &self.ctx.load);
         self.streams.flush(self.foreign.count());
     }
 

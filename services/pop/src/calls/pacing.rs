@@ -4,7 +4,7 @@
 //! therefore *held*, and then returns the messages that have arrived in the meantime. A call is held only if all of
 //! these apply:
 //!
-//! - The server [is short of CPU time](is_short_of_cpu).
+//! - The server [is short of CPU time](Load::is_short_of_cpu).
 //! - The call does not wait for messages. A long poll only gets a longer wait.
 //! - The previous response to the same [`Poller`] was small and recent. A backlog is therefore never held.
 //! - The principal's polls have used up their budget. Each costs [`POLL_COST`], and each returned message earns 1.
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_api::status;
 use trunkline_cluster::Shutdown;
 use trunkline_delivery::token::PrincipalTag;
-use trunkline_ports::{Load, Resource};
+use trunkline_ports::Load;
 use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Budget, Caller};
 use trunkline_types::{MutexExt as _, RateLimiter};
@@ -33,8 +33,6 @@ use trunkline_types::{MutexExt as _, RateLimiter};
 use crate::error::PopError;
 use crate::metrics::Outcome;
 
-/// The average pressure on the CPU from which polls are slowed down, in percent.
-const PRESSURE_PERCENT: f64 = 60.0;
 /// The cost of a poll, in messages. A response with fewer messages and fewer than [`SMALL_BYTES`] is small.
 const POLL_COST: u64 = 10;
 const SMALL_BYTES: u64 = 48 << 10;
@@ -59,13 +57,6 @@ const RELEASE_SPACING: Duration = Duration::from_millis(5);
 const HELD_MAX: usize = 20_000;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const TRACKED_MAX: NonZeroUsize = NonZeroUsize::new(100_000).expect("not zero");
-
-/// Returns whether the node has been short of CPU time for the last few seconds.
-pub(crate) fn is_short_of_cpu(load: &Load) -> bool {
-    // The node measures the pressure only while it is queried.
-    load.pressure_on(Resource::Cpu);
-    load.average(Resource::Cpu) >= PRESSURE_PERCENT
-}
 
 /// Identifies the consecutive calls of one polling loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -177,7 +168,7 @@ impl PollScheduler {
         deadline: Instant,
         acknowledge: impl FnOnce() -> F,
     ) -> Result<Paced<'_>, PopError> {
-        if !is_short_of_cpu(&self.load) {
+        if !self.load.is_short_of_cpu() {
             return Ok(Paced { wait: None, deadline, charge: None });
         }
         let now = Instant::now();
@@ -216,7 +207,7 @@ impl PollScheduler {
     async fn wait_for_turn(&self, tenant: &Tenant) {
         let _turn = tenant.turn.lock().await;
         while !tenant.debt().is_zero() && !self.shutdown.is_draining() {
-            if !is_short_of_cpu(&self.load) && !self.load.is_congested() {
+            if !self.load.is_short_of_cpu() && !self.load.is_congested() {
                 return sleep(RELEASE_SPACING).await;
             }
             sleep(CHECK_INTERVAL).await;
@@ -257,6 +248,8 @@ impl Paced<'_> {
 #[cfg(test)]
 mod tests {
     use std::future::ready;
+
+    use trunkline_ports::Resource;
 
     use super::*;
 

@@ -48,8 +48,9 @@ impl Delays {
         self.groups.values().flatten().any(|queue| queue.is_long).then_some(self.measured_at + INTERVAL)
     }
 
-    /// Updates `load`, unless that has just been done. `wan_delay` is the queue delay of the slowest datacenter.
-    pub(super) fn measure(&mut self, store: &StoreState, wan_delay: Duration, load: &Load) {
+    /// Updates `load`, unless that has just been done. `wan_delay` is the queue delay of the slowest datacenter, and
+    /// `stretch` is [`Batching::stretch`].
+    pub(super) fn measure(&mut self, store: &StoreState, wan_delay: Duration, stretch: u32, load: &Load) {
         let now = store.now();
         if now < self.measured_at + INTERVAL {
             return;
@@ -67,8 +68,9 @@ impl Delays {
         let (wan_limit, ordering_limit) = (load.queue_delay() * 3 / 2, load.queue_delay() * 2);
         let (mut wan, mut ordering) = (wan_delay, Duration::ZERO);
         for [to_replicate, to_order] in self.groups.values_mut() {
-            wan = wan.max(to_replicate.measure(now, round_trip + BACKGROUND_LINGER, wan_limit, replicated));
-            let normal = round_trip * 5 / 2 + Batching::assignment_linger(&store.layout.map);
+            let normal = round_trip + BACKGROUND_LINGER * stretch;
+            wan = wan.max(to_replicate.measure(now, normal, wan_limit, replicated));
+            let normal = round_trip * 5 / 2 + Batching::assignment_linger(&store.layout.map) * stretch;
             ordering = ordering.max(to_order.measure(now, normal, ordering_limit, ordered));
         }
         load.record(Resource::Wan, wan, wan_limit);
