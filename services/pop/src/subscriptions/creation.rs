@@ -1,6 +1,6 @@
 //! The Subscribe call: creates a subscription, or returns the existing one.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -12,9 +12,10 @@ use trunkline_position::History;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::DEADLINE_DEFAULT;
-use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
+use trunkline_types::{ConsumerName, MessageId, MutexExt as _, TopicId, TopicName};
 use trunkline_wire::internal::{ProgressForm, StoredSubscription};
 
+use super::quota_counts::QuotaCounts;
 use super::requested_options::RequestedOptions;
 use super::routing::DispatchRouter;
 use super::{deleted_topics, list_groups, principals, to_public};
@@ -78,11 +79,12 @@ pub(crate) struct SubscribeHandler {
     shared: Arc<Shared>,
     dispatch: Arc<DispatchRouter>,
     creation_locks: CreationLocks,
+    quota_counts: Mutex<QuotaCounts>,
 }
 
 impl SubscribeHandler {
     pub(crate) fn new(shared: Arc<Shared>, dispatch: Arc<DispatchRouter>) -> Self {
-        Self { shared, dispatch, creation_locks: CreationLocks::default() }
+        Self { shared, dispatch, creation_locks: CreationLocks::default(), quota_counts: Mutex::default() }
     }
 
     /// Creates the subscription, or returns the existing one if it has the stated options. Only a creation needs
@@ -315,36 +317,48 @@ impl SubscribeHandler {
         consumer: &ConsumerName,
         deadline: Instant,
     ) -> Result<Option<OwnedMutexGuard<()>>, PopError> {
-        // The other prefixes start with the shortest one, so its lock and its listing cover them.
+        // The other prefixes start with the shortest one, so its lock covers them.
         let Some((shortest, _)) = quotas.first() else { return Ok(None) };
         let lock = timeout_at(deadline, self.creation_locks.lock(shortest)).await;
         let lock = lock
             .map_err(|_| PopError::Overloaded("too many subscriptions are being created under one quota"))?;
+        for (prefix, limit) in quotas {
+            let has_room = self.quota_counts.locked().try_add(prefix, *limit, Instant::now());
+            if has_room {
+                continue;
+            }
+            let existing = self.list_for_quota(prefix, *limit, deadline).await?;
+            self.quota_counts.locked().record_listing(prefix, existing.len() as u64, Instant::now());
+            let exists =
+                existing.iter().any(|one| one.topic == topic.as_str() && one.consumer == consumer.as_str());
+            if existing.len() as u64 >= *limit && !exists {
+                self.shared.metrics.quota_rejections.inc();
+                return Err(AccessError::SubscriptionQuota { prefix: prefix.clone(), limit: *limit }.into());
+            }
+        }
+        Ok(Some(lock))
+    }
+
+    /// Returns the subscriptions under `prefix`. Below `limit`, they can include those of deleted topics.
+    async fn list_for_quota(
+        &self,
+        prefix: &TopicPrefix,
+        limit: u64,
+        deadline: Instant,
+    ) -> Result<Vec<StoredSubscription>, PopError> {
         let filter = ListFilter {
-            prefix: shortest.as_str(),
+            prefix: prefix.as_str(),
             progress_form: ProgressForm::Omitted,
             ..ListFilter::default()
         };
         let mut existing =
             list_groups(&self.shared, filter, &Default::default(), usize::MAX, deadline).await?;
-        let reached = |listed: &[StoredSubscription]| {
-            let count = |prefix: &TopicPrefix| listed.iter().filter(|one| prefix.matches(&one.topic)).count();
-            quotas.iter().find(|(prefix, limit)| count(prefix) as u64 >= *limit)
-        };
-        if reached(&existing).is_some() {
+        if existing.len() as u64 >= limit {
             // The position groups remove the subscriptions of a deleted topic only after a delay.
             let deleted = deleted_topics(&self.shared, &existing, deadline).await;
             existing.retain(|one| !deleted.contains(&one.topic_id));
         }
-        let exists =
-            existing.iter().any(|one| one.topic == topic.as_str() && one.consumer == consumer.as_str());
-        match reached(&existing) {
-            Some((prefix, limit)) if !exists => {
-                self.shared.metrics.quota_rejections.inc();
-                Err(AccessError::SubscriptionQuota { prefix: prefix.clone(), limit: *limit }.into())
-            }
-            _ => Ok(Some(lock)),
-        }
+        Ok(existing)
     }
 }
 
