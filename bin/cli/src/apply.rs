@@ -7,6 +7,7 @@ mod change;
 mod dump;
 mod execute;
 mod file;
+mod permissions;
 mod plan;
 mod secrets;
 mod source;
@@ -26,6 +27,7 @@ use trunkline_types::TopicName;
 use self::change::{Action, Change, Stage};
 use self::dump::{Coverage, Dump};
 use self::file::{File, Scope};
+use self::permissions::Permissions;
 use self::plan::Plan;
 use self::source::Mistake;
 use self::state::State;
@@ -143,11 +145,14 @@ impl Cluster {
     }
 
     /// Adds the warnings that depend on the messages in the cluster, and on the caller's permissions.
-    async fn add_losses(&self, changes: &mut [Change], concurrency: usize) -> Result<(), Failure> {
+    async fn add_losses(
+        &self,
+        changes: &mut [Change],
+        permissions: Option<&Permissions>,
+        concurrency: usize,
+    ) -> Result<(), Failure> {
         let (client, mut deletions) = (&self.client, 0);
-        let deletes_topic = |change: &Change| matches!(change.action, Action::DeleteTopic(..));
-        let has_blind_spot = changes.iter().any(deletes_topic)
-            && View::read(&self.admin).await.is_none_or(|view| !covers(&view.subscriptions, ""));
+        let has_blind_spot = permissions.is_none_or(|known| !covers(&known.view().subscriptions, ""));
         let lookups = changes.iter_mut().map(|change| {
             deletions += usize::from(matches!(change.stage, Stage::FreeNames | Stage::Deletions));
             let is_detailed = deletions <= DETAILED_DELETIONS_MAX;
@@ -170,7 +175,7 @@ impl Cluster {
                 if let Some(details) = details {
                     change.warnings = vec![details];
                 }
-                if has_blind_spot && deletes_topic(change) {
+                if has_blind_spot && matches!(change.action, Action::DeleteTopic(..)) {
                     change.warnings.push(losses::UNSEEN_SUBSCRIPTIONS.to_owned());
                 }
                 Ok::<_, Failure>(())
@@ -209,10 +214,18 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if plan.changes.is_empty() {
         return Ok(context.out.summarize(&format!("no changes: the cluster matches {name}"))?);
     }
+    let permissions = Permissions::read(&cluster.admin).await;
+    if let Some(denial) = permissions.as_ref().and_then(|known| known.first_denial(&plan.changes, &name)) {
+        if !args.dry_run {
+            return Err(Failure::Usage(format!("{denial}; nothing was changed")));
+        }
+        // A check in CI usually has only the permission to read.
+        context.note(&format!("warning: {denial}"));
+    }
     let total = count(plan.shown().count() as u64, "change");
     if args.dry_run || args.confirm.is_needed() {
         let mut shown = Vec::from_iter(plan.shown().cloned());
-        cluster.add_losses(&mut shown, concurrency).await?;
+        cluster.add_losses(&mut shown, permissions.as_ref(), concurrency).await?;
         if args.dry_run {
             let printed = shown.iter().try_for_each(|change| print(context, change, false));
             let printed = printed.and_then(|()| context.out.summarize(&format!("dry run: {total} to make")));
@@ -310,8 +323,11 @@ pub(crate) async fn dump(args: DumpArgs, context: &mut Context) -> Result<(), Fa
         }
     };
     // The permissions that show the policy also show all topics and subscriptions.
-    let view =
-        if without_policy.is_none() { Some(View::everything()) } else { View::read(&cluster.admin).await };
+    let view = if without_policy.is_none() {
+        Some(View::everything())
+    } else {
+        Permissions::read(&cluster.admin).await.as_ref().map(Permissions::view)
+    };
     let dump = Dump::new(
         &state,
         &Coverage { scope: Scope::new(args.prefix), view, without_policy },

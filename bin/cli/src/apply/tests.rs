@@ -457,6 +457,34 @@ fn dump_records_its_scope() {
 }
 
 #[test]
+fn missing_permission_names_its_line() {
+    let (existing, dead_letter) = (subscription(""), subscription("dead-letter.topic = 'dead'"));
+    let (topics, filter) =
+        ("topics = [{ name = 't' }, { name = 'dead' }]", "filter = 'attributes.a = \"b\"'");
+    #[rustfmt::skip]
+    let cases = [
+        ("'consume'", "", topic(""), "f, line 1: cannot create topic t: root lacks the create permission on t"),
+        ("'create'", "", topic(""), ""),
+        ("'create'", topics, topic(""), "cannot delete topic dead: root lacks the manage permission on dead"),
+        ("'manage'", topics, subscription(""), "the consume permission on t"),
+        ("'consume'", topics, subscription(""), "the manage permission on t"),
+        ("'consume'", topics, subscription("principals = ['root']"), ""),
+        ("'consume', 'manage'", topics, dead_letter.clone(), "the push permission on dead"),
+        ("'consume', 'manage'", existing.as_str(), dead_letter.clone(), "the push permission on dead"),
+        ("'manage'", dead_letter.as_str(), subscription(""), ""),
+        ("'manage'", existing.as_str(), subscription(filter), "the consume permission on t"),
+        ("'manage'", "", "quotas = [{ prefix = 'a', topics = 1 }]".to_owned(), "the admin permission on the cluster"),
+    ];
+    for (granted, state, file, expected) in cases {
+        let grants = format!("grants = [{{ principal = 'root', permissions = [{granted}], all = true }}]");
+        let State { caller: principal, policy, .. } = cluster(&grants);
+        let plan = Plan::new(&parse(&file), &cluster(state), true).unwrap();
+        let denial = Permissions { principal, policy }.first_denial(&plan.changes, "f").unwrap_or_default();
+        assert!(denial.ends_with(expected) && denial.is_empty() == expected.is_empty(), "{file}\n{denial}");
+    }
+}
+
+#[test]
 fn admin_permission_may_move_to_an_identity_group_of_the_caller() {
     let mut state = cluster("grants = [{ principal = 'root', permissions = ['admin'] }]");
     state.caller = state.caller.map(|root| root.with_identity_groups(["group:a:b".parse().unwrap()].into()));

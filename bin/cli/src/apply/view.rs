@@ -2,15 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
-use trunkline_api::admin_v1::{
-    DescribeCallerRequest, DescribeCallerResponse, ListGrantsResponse, ListQuotasResponse, access_service,
-};
+use trunkline_api::admin_v1::DescribeCallerResponse;
 use trunkline_types::access::{NamePattern, Principal};
 
-use crate::admin_session::{AdminSession, decode_policy};
-
-/// How long a lookup may take that only improves a warning or a comment.
+/// How long a lookup may take that a command can do without.
 pub(super) const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The names that the listings of a caller can contain.
@@ -24,21 +19,6 @@ pub(super) struct View {
 impl View {
     pub(super) fn everything() -> Self {
         Self { topics: vec![NamePattern::default()], subscriptions: vec![NamePattern::default()] }
-    }
-
-    /// Returns `None` if no admin listener responds, which is normal for a tenant.
-    pub(super) async fn read(admin: &AdminSession) -> Option<Self> {
-        let call = admin.call(access_service::DESCRIBE_CALLER, &DescribeCallerRequest {});
-        let caller = timeout(OPTIONAL_LOOKUP_TIMEOUT, call).await.ok()?.ok()?;
-        let Some(principal) = principal_of(&caller) else {
-            return caller.principal.is_empty().then(Self::everything);
-        };
-        let grants = ListGrantsResponse { grants: caller.grants, ..Default::default() };
-        let policy = decode_policy(&grants, &ListQuotasResponse::default())?;
-        Some(Self {
-            topics: policy.visible_topics(&principal),
-            subscriptions: policy.subscription_topics(&principal),
-        })
     }
 }
 

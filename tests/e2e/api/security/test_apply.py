@@ -106,6 +106,11 @@ def everything():
         yield EVERYTHING.replace("HOOK", f"127.0.0.1:{hook.getsockname()[1]}")
 
 
+def hide_admin_address(secured, monkeypatch):
+    environment = secured.cli_env
+    monkeypatch.setattr(secured, "cli_env", lambda one=None: {k: v for k, v in environment(one).items() if k != "TRUNKLINE_ADMIN"})
+
+
 def test_dump_changes_nothing_and_reproduces_the_state(secured, tenant, apply, everything):
     def dump(*flags):
         return secured.cli("dump", "--prefix", tenant.prefix, *flags).stdout
@@ -135,8 +140,7 @@ def test_tenant_applies_its_prefix_without_the_admin_address(secured, tenant, ne
     omitted = "Grants and quotas are left out, because they need the permission backup or admin."
     assert omitted in with_admin.stderr and with_admin.stdout == f'# {omitted}\nprefix = "{tenant.prefix}"\n\ntopics = []\n'
     neighbor.admin.CreateTopic()
-    environment = secured.cli_env
-    monkeypatch.setattr(secured, "cli_env", lambda one=None: {k: v for k, v in environment(one).items() if k != "TRUNKLINE_ADMIN"})
+    hide_admin_address(secured, monkeypatch)
 
     apply(TOPICS, "--prune", credential=credential)
     assert (tenant.topics(), neighbor.topics()) == (["dead", "orders"], ["orders"])
@@ -178,9 +182,19 @@ def test_removed_settings_go_and_losses_need_a_confirmation(secured, tenant, app
     assert tenant.topics() == ["new", "orders"]
 
 
-def test_second_run_finishes_after_a_failure(secured, tenant, apply):
+def test_missing_permission_is_found_before_any_change(secured, tenant, apply):
+    credential = secured.principal(tenant.principal("consume,manage"))
+    for flags, code in ((), 2), (("--dry-run",), DIFFERENCES):
+        error = apply(TOPICS, *flags, code=code, credential=credential).stderr
+        assert "line 7: cannot create subscription billing" in error and f"the push permission on {tenant.prefix}dead" in error
+    assert tenant.topics() == []
+
+
+def test_second_run_finishes_after_a_failure(secured, tenant, apply, monkeypatch):
     name = tenant.principal("consume,manage")
-    failed = apply(TOPICS, code=1, credential=secured.principal(name))
+    with monkeypatch.context() as patch:
+        hide_admin_address(secured, patch)
+        failed = apply(TOPICS, code=1, credential=secured.principal(name))
     assert failed.stdout.count("created topic") == 2
     assert "line 7: cannot create subscription billing" in failed.stderr and "made 2 of 3 changes" in failed.stderr
     assert "correct the cause first" in failed.stderr
