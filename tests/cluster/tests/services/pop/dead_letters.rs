@@ -258,6 +258,18 @@ async fn removing_dead_letter_topic_resumes_delivery() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dead_letter_creates_its_deleted_topic_again() {
+    let cluster = TestCluster::new().await;
+    cluster.topics.push("t", 1).await;
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    cluster.topics.delete("dead");
+    fail_twice(&cluster, "nyc").await;
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 8_000).await.unwrap()), [0_u64; 0]);
+    let position = cluster.describe("nyc").await.unwrap().0.position;
+    assert_eq!((position, cluster.topics.bodies("dead").await.len()), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn dead_letter_waits_for_missing_topic() {
     let cluster = TestCluster::with(Options { auto_create_topics: false, ..Default::default() }).await;
     cluster.topics.push("t", 1).await;
