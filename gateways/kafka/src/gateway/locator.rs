@@ -226,6 +226,7 @@ fn view(map: &ClusterMap, brokers: &Brokers, home: u16, leader: u16, own: u16) -
     let home_name = brokers.datacenters().nth(home.into()).expect("a home is a broker");
     let mut nearest = Vec::from_iter(listed.iter().map(|(broker, name)| (broker.node_id, *name)));
     nearest.sort_by_key(|&(_, name)| (name != home_name, map.round_trip(home_name, name)));
+    let default_replication_factor = listed.len().min(DEFAULT_REPLICATION_FACTOR_MAX);
     ClusterView {
         // Kafka's tools expect 16 bytes in this encoding.
         cluster_id: BASE64_URL_SAFE_NO_PAD.encode(map.cluster.to_string()),
@@ -233,7 +234,7 @@ fn view(map: &ClusterMap, brokers: &Brokers, home: u16, leader: u16, own: u16) -
         omitted: Vec::new(),
         replicas: nearest.into_iter().map(|(id, _)| id).collect(),
         out_of_sync: Vec::new(),
-        default_replication_factor: brokers.datacenters().len().min(DEFAULT_REPLICATION_FACTOR_MAX),
+        default_replication_factor,
         leader: leading,
         is_leader: leader == own,
         is_serving: false,
@@ -328,7 +329,7 @@ mod tests {
         let view = view(&map, &brokers, 2, 0, 2);
         let listed: Vec<_> = view.brokers.iter().map(|broker| (broker.node_id, broker.port)).collect();
         assert_eq!(listed, [(0, 9095), (2, 9092)]);
-        assert_eq!((view.replicas.clone(), view.default_replication_factor), (vec![2, 0], 3));
+        assert_eq!((view.replicas.clone(), view.default_replication_factor), (vec![2, 0], 2));
         assert_eq!((&view.leader, view.is_leader, view.cluster_id.len()), (&view.brokers[0], false, 22));
     }
 
