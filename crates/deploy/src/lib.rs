@@ -102,7 +102,8 @@ impl Deployment {
         }
         operator::generate(&cluster, &mut files);
         for (config, roles) in files.configs() {
-            check(config, roles).map_err(|why| Problem::of_setting(&cluster.settings, roles, why))?;
+            check(config, roles)
+                .map_err(|why| Problem::of_setting(why, config, &cluster.settings, roles, &check))?;
         }
         Ok(Self { cluster, files })
     }

@@ -163,12 +163,11 @@ fn rejected_setting_is_located() {
     let text = format!(
         "{SMALL}[config.pop]\nidle-timeout = \"1s\"\nunknown = 1\n[role-config.push.clients]\ncalls-max = 0\n"
     );
-    for (objection, line) in [
-        ("unknown field: found `unknown`, expected one of `idle-timeout` for key \"pop.unknown\"", 13),
-        ("[clients] calls-max: must be at least 1", 15),
-    ] {
-        let problem = Deployment::parse(&text, |_, _| Err(objection.to_owned())).unwrap_err();
-        assert_eq!(problem.line(&text), line, "{objection}");
+    for (rejected, line) in [("idle-timeout", 12), ("unknown", 13), ("[clients]", 14), ("calls-max", 15)] {
+        let check = |config: &str, _: &[Role]| {
+            if config.contains(rejected) { Err("idle-timeout and calls-max".to_owned()) } else { Ok(()) }
+        };
+        assert_eq!(Deployment::parse(&text, check).unwrap_err().line(&text), line, "{rejected}");
     }
 }
 

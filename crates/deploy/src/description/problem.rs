@@ -5,7 +5,7 @@ use std::fmt;
 use trunkline_types::Role;
 
 use super::keys::{Entry, entries};
-use crate::cluster::Settings;
+use crate::cluster::{Sections, Settings};
 
 #[derive(Debug)]
 pub(crate) struct Problem {
@@ -52,32 +52,21 @@ impl Problem {
         Self { place: Place::Offset(offset), message }
     }
 
-    /// Attributes the server's objection to the configuration of a process with `roles` to the setting that it names.
-    pub(crate) fn of_setting(settings: &Settings, roles: &[Role], message: String) -> Self {
-        let words: Vec<&str> = message.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c)).collect();
-        let mut best = (0, "config".to_owned());
-        for (table, sections) in settings.of(roles) {
-            for (section, keys) in sections {
-                let names_section = usize::from(words.contains(&section.as_str()));
-                let paths = keys.keys().filter_map(|key| {
-                    // The keys that the server expects are listed after the one that it rejects.
-                    let position = words.iter().position(|word| word == key)?;
-                    Some((
-                        (1 + names_section) * words.len() + 1 - position,
-                        format!("{table}.{section}.{key}"),
-                    ))
-                });
-                let candidates = paths.chain([(names_section, format!("{table}.{section}"))]);
-                best = candidates
-                    .fold(best, |best, next| if next.0 > 0 && next.0 >= best.0 { next } else { best });
-            }
-        }
+    /// Attributes `message`, the objection of `check` to the configuration file `config` of a process with `roles`, to a setting.
+    pub(crate) fn of_setting(
+        message: String,
+        config: &str,
+        settings: &Settings,
+        roles: &[Role],
+        check: impl Fn(&str, &[Role]) -> Result<(), String>,
+    ) -> Self {
+        let is_rejected = |text: &str| check(text, roles).is_err_and(|objection| objection == message);
+        let key =
+            rejected_key(config, &settings.of(roles), is_rejected).unwrap_or_else(|| "config".to_owned());
         let wrong_type = message.split_once(", expected ").and_then(|(_, rest)| rest.split_once(" for key "));
         match wrong_type.filter(|_| message.contains("invalid type") || message.contains("invalid value")) {
-            Some((expected, _)) => {
-                Self::new(&best.1, format!("{} must be {}", best.1, in_plain_words(expected)))
-            }
-            None => Self::new(best.1, message),
+            Some((expected, _)) => Self::new(&key, format!("{key} must be {}", in_plain_words(expected))),
+            None => Self::new(key, message),
         }
     }
 
@@ -89,6 +78,38 @@ impl Problem {
         };
         trunkline_text::LineIndex::new(text).line_at(offset)
     }
+}
+
+/// Removes the user's settings in `tables` from `config`, and adds their sections and keys again one by one. Returns the path of
+/// the first with which the file `is_rejected`, or `None` if it is rejected without any.
+fn rejected_key(
+    config: &str,
+    tables: &[(String, &Sections)],
+    is_rejected: impl Fn(&str) -> bool,
+) -> Option<String> {
+    let mut file: Sections = toml::from_str(config).ok()?;
+    for (section, settings) in tables.iter().flat_map(|(_, sections)| sections.iter()) {
+        file.entry(section.clone()).or_default().retain(|key, _| !settings.contains_key(key));
+    }
+    file.retain(|_, settings| !settings.is_empty());
+    if is_rejected(&toml::to_string(&file).ok()?) {
+        return None;
+    }
+    for (table, sections) in tables {
+        for (section, settings) in *sections {
+            file.entry(section.clone()).or_default();
+            if is_rejected(&toml::to_string(&file).ok()?) {
+                return Some(format!("{table}.{section}"));
+            }
+            for (key, value) in settings {
+                file.entry(section.clone()).or_default().insert(key.clone(), value.clone());
+                if is_rejected(&toml::to_string(&file).ok()?) {
+                    return Some(format!("{table}.{section}.{key}"));
+                }
+            }
+        }
+    }
+    None
 }
 
 /// Returns the position of the value at `path`, or else of the nearest table that would contain it.
