@@ -278,10 +278,24 @@ impl<'a> Cluster<'a> {
     fn slow_disks(&self) -> impl Iterator<Item = Problem> {
         self.running().filter(|status| status.disk_slow).map(|status| {
             let summary = format!("the disk of {} is much slower than those of its peers", status.name);
-            let next_step = "Other nodes have taken over its work, and return it when the disk is fast again. Check the \
-                             disk, and what else uses it. If it is failing, see docs/operations/replacing-a-node.md.";
+            let is_store = status.role == Role::MessageStore.as_str();
+            let effect = if is_store && self.has_slow_lone_store(&status.datacenter) {
+                "Clients must push in another datacenter until the disk is fast again."
+            } else {
+                "Other nodes have taken over its work, and return it when the disk is fast again."
+            };
+            let next_step = format!(
+                "{effect} Check the disk, and what else uses it. If it is failing, see docs/operations/replacing-a-node.md."
+            );
             located(&status.datacenter, problem(Warning, "disk_slow", summary, next_step))
         })
+    }
+
+    /// Returns whether a store of `datacenter` has a slow disk, and no sibling that can take its pushes.
+    fn has_slow_lone_store(&self, datacenter: &str) -> bool {
+        let mut stores = self.running().filter(|status| status.role == Role::MessageStore.as_str());
+        stores.any(|status| status.datacenter == datacenter && status.disk_slow)
+            && replicas_in(self.map, Bucket(0), &datacenter.into()).len() == 1
     }
 
     /// Returns the reachable datacenters that have no contact with `unreachable`: the local one, and those whose stores
@@ -315,7 +329,10 @@ impl<'a> Cluster<'a> {
     fn not_ready(&self) -> Option<Problem> {
         // A store that is catching up has its own problem, and so have a slow disk and a running change.
         let is_explained = |status: &NodeReport| {
-            catch_up_progress(status).is_some() || status.disk_slow || self.is_in_transit(status)
+            catch_up_progress(status).is_some()
+                || status.disk_slow
+                || self.is_in_transit(status)
+                || (status.role == Role::Push.as_str() && self.has_slow_lone_store(&status.datacenter))
         };
         let nodes = reports(&self.response.nodes);
         let nodes =

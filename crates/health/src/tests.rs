@@ -324,6 +324,12 @@ fn slow_disk_is_named_instead_of_its_effects() {
     Fixture::seen_from("nyc")
         .edit("sea-message-id", |status| (status.disk_slow, status.ready) = (true, false))
         .assert_problems(&["Warning: the disk of sea-message-id-1 is much slower than those of its peers"]);
+    Fixture::new(MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).groups(1, 1).build(), "nyc")
+        .edit("nyc-message-store-1", |status| status.disk_slow = true)
+        .edit("nyc-push", |status| status.ready = false)
+        .assert_problems(&[
+            "Warning: the disk of nyc-message-store-1 is much slower than those of its peers",
+        ]);
 }
 
 #[test]

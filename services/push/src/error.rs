@@ -47,7 +47,9 @@ pub(crate) enum PushError {
     Throttled(Throttled),
     #[error(transparent)]
     Topic(#[from] LookupError),
-    #[error("no store of bucket {0} can be reached in this datacenter; retry, or use another datacenter")]
+    #[error(
+        "no store of bucket {0} can be reached in this datacenter, or its disk is slow; retry, or use another datacenter"
+    )]
     NoPrimary(Bucket),
     #[error("the connection to the primary was lost before the message was sent to it")]
     NotSent,

@@ -6,6 +6,7 @@
 
 mod backlogs;
 mod messages;
+mod remote_disks;
 pub(crate) mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +33,7 @@ use trunkline_wire::internal::{
 };
 
 use self::backlogs::Backlogs;
+use self::remote_disks::{RemoteDisks, SLOW_MS};
 use crate::convert;
 use crate::disk::keys::PeerProgress;
 use crate::disk::loader::{FollowerRead, LoadPurpose};
@@ -138,6 +140,7 @@ pub(crate) struct Replication {
     /// See [`Self::take_missing_on_connect`].
     missing_on_connect: u64,
     tasks: BTreeMap<NodeId, DialTask>,
+    remote_disks: RemoteDisks,
     /// Buffers for the output of the state machines. They are empty between flushes.
     source_output: Vec<SourceOutput<LogNo, LogBatch>>,
     follower_output: Vec<FollowerOutput<LogNo>>,
@@ -156,6 +159,7 @@ impl Replication {
             sources: BTreeMap::new(),
             missing_on_connect: 0,
             tasks: BTreeMap::new(),
+            remote_disks: RemoteDisks::new(ctx.load.queue_delay()),
             source_output: Vec::new(),
             follower_output: Vec::new(),
             ctx,
@@ -293,13 +297,23 @@ impl Replication {
             while self.follower.is_due(node, now, is_tick) && source.tx.has_capacity() {
                 self.follower.poll(node, now, &mut self.follower_output);
                 let frame = messages::to_source(store, node, self.follower_output.drain(..));
-                let (congested, disk) = (self.ctx.load.is_congested(), self.ctx.load.disk());
-                // A store in another datacenter gets the latency only while this disk is slow.
-                let write_ms =
-                    if store.topology().is_local(node) || disk.is_slow() { disk.latency_ms() } else { 0 };
-                source.tx.send(ReplicateRequest { congested, write_ms, ..frame });
+                source.tx.send(self.with_load(store, node, frame));
             }
         }
+    }
+
+    /// Adds this store's congestion and write latency to a message for the source `node`.
+    fn with_load(&self, store: &StoreState, node: NodeId, frame: ReplicateRequest) -> ReplicateRequest {
+        let disk = self.ctx.load.disk();
+        let write_ms = if store.topology().is_local(node) {
+            disk.latency_ms()
+        } else if disk.is_slow() {
+            SLOW_MS
+        } else {
+            // Another datacenter takes 0 for a store that reports no latency.
+            disk.latency_ms().max(1)
+        };
+        ReplicateRequest { congested: self.ctx.load.is_congested(), write_ms, ..frame }
     }
 
     /// See [`Source::wan_delay`].
@@ -544,6 +558,12 @@ impl Replication {
         frame: ReplicateRequest,
     ) -> Result<(), FollowerError> {
         self.on_peer_map(store, node, frame.map_version, frame.switched_in);
+        let is_local = store.topology().is_local(node);
+        if is_local && !frame.on_disk.is_empty() {
+            self.ctx.load.disk().compare(frame.write_ms, self.ctx.load.cpu_delay());
+        } else if !is_local && frame.write_ms > 0 {
+            self.on_remote_latency(store, node, &frame);
+        }
         for cursor in frame.cursors {
             let name = convert::log_id(cursor.log)?;
             let (next, on_disk) =
@@ -556,12 +576,6 @@ impl Replication {
                 let served_end = Sequence(on_disk.0.saturating_sub(cursor.withheld)).max(Sequence::FIRST);
                 self.on_peer_progress(store, node, counter, log, served_end);
             }
-        }
-        let is_local = store.topology().is_local(node);
-        if is_local && !frame.on_disk.is_empty() {
-            self.ctx.load.disk().compare(frame.write_ms, self.ctx.load.cpu_delay());
-        } else if !is_local && frame.write_ms > 0 {
-            self.source.on_disk_slow(node, store.now());
         }
         for ack in frame.on_disk {
             self.on_follower_ack(store, node, counter, ack)?;
@@ -599,6 +613,26 @@ impl Replication {
             self.source.on_cursors_done(store, node);
         }
         Ok(())
+    }
+
+    /// Handles the write latency of the follower `node` in another datacenter.
+    fn on_remote_latency(&mut self, store: &StoreState, node: NodeId, frame: &ReplicateRequest) {
+        let (load, now) = (&self.ctx.load, store.now());
+        if !store.topology().peers().iter().any(|peer| peer.is_local) {
+            self.remote_disks.record(node, frame.write_ms, frame.congested, now);
+            let reference_ms = self.remote_disks.reference_ms(load.disk().latency_ms(), now);
+            load.disk().compare(reference_ms, load.cpu_delay());
+        }
+        if frame.write_ms == SLOW_MS {
+            self.source.on_disk_slow(node, now);
+        } else if self.remote_disks.is_late(frame.write_ms)
+            && !frame.on_disk.is_empty()
+            && let Some(source) = self.sources.get(&node).filter(|source| source.tx.has_capacity())
+        {
+            // A store without pushes gets no acknowledgements, and so no latency to compare with. This message
+            // acknowledges nothing, so it causes no further one.
+            source.tx.send(self.with_load(store, node, ReplicateRequest::default()));
+        }
     }
 
     /// Handles the map version that a follower has reported, and the version of the switch that it knows of.

@@ -20,11 +20,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::stream::{Dialer, StreamError, expect_node, reject_during};
+use trunkline_placement::replicas_in;
 use trunkline_ports::{Batching, NodeContext, Pressure, Resource, Span};
 use trunkline_rpc::process::{TaskGuard, next_multiple};
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_types::{MutexExt as _, Node, NodeId};
+use trunkline_types::{Bucket, ClusterMap, MutexExt as _, Node, NodeId};
 use trunkline_wire::internal::{AppendRequest, AppendResponse, TaggedBatch, store_service};
 
 use crate::error::{PushError, level_name};
@@ -57,6 +58,9 @@ pub(crate) enum LinkState {
     Open(AppendStreamId),
     /// The stream is open, but the store is shutting down and rejects new records.
     Draining,
+    /// The stream is open, but the store has a slow disk and no sibling. It gets no new records, so that clients use another
+    /// datacenter.
+    Slow,
     /// The store is unreachable, and the link is reconnecting.
     Down,
 }
@@ -140,7 +144,7 @@ impl Link {
         &self.throttle
     }
 
-    /// Returns whether the store has last reported that its disk is much slower than a sibling's.
+    /// Returns whether the store has last reported that its disk is much slower than those of its peers.
     pub(crate) fn is_slow(&self) -> bool {
         self.is_slow.load(Ordering::Relaxed)
     }
@@ -160,11 +164,11 @@ impl Link {
         self.state.clone()
     }
 
-    /// Returns the open stream, or `None` if the store is unreachable or draining.
+    /// Returns the open stream, or `None` if the store is unreachable, draining or [slow](LinkState::Slow).
     pub(crate) fn stream(&self) -> Option<AppendStreamId> {
         match self.state() {
             LinkState::Open(stream) => Some(stream),
-            LinkState::Connecting | LinkState::Draining | LinkState::Down => None,
+            LinkState::Connecting | LinkState::Draining | LinkState::Slow | LinkState::Down => None,
         }
     }
 
@@ -324,6 +328,13 @@ impl LinkTask {
         if self.pending.on_results(response.results) {
             self.state.send_replace(LinkState::Draining);
         }
+        let is_left = response.disk_slow && has_only_remote_peers(&self.ctx.map(), self.node);
+        let state = *self.state.borrow();
+        match state {
+            LinkState::Open(_) if is_left => _ = self.state.send_replace(LinkState::Slow),
+            LinkState::Slow if !is_left => _ = self.state.send_replace(LinkState::Open(stream)),
+            _ => {}
+        }
     }
 
     /// Puts the lingering appends and further queued ones into one frame. Rejects those that were meant for an earlier
@@ -350,6 +361,14 @@ impl LinkTask {
         self.handover.attach(stream, &mut batches);
         batches
     }
+}
+
+/// Returns whether other datacenters can take the pushes of `store`, and no sibling can.
+fn has_only_remote_peers(map: &ClusterMap, store: NodeId) -> bool {
+    let Some(Node { datacenter, .. }) = map.node(store) else { return false };
+    // All buckets have the same number of replicas in a datacenter.
+    replicas_in(map, Bucket(0), datacenter).len() == 1
+        && map.datacenters.iter().any(|other| other.name != *datacenter && !other.lost)
 }
 
 #[cfg(test)]
@@ -384,6 +403,20 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(10)).await;
         let dials = dials.load(Ordering::Relaxed);
         assert!((10..30).contains(&dials), "{dials}");
+    }
+
+    #[test]
+    fn slow_store_is_left_only_for_another_datacenter() {
+        let store = node(Role::MessageStore, &"nyc".into(), 1).id;
+        let map = |names: &[&str], stores: u16| {
+            MapBuilder::with_datacenters(names).nodes(Role::MessageStore, stores).build()
+        };
+        assert!(!has_only_remote_peers(&map(&["nyc"], 1), store));
+        assert!(!has_only_remote_peers(&map(&["nyc", "sea"], 2), store));
+        let mut lone = map(&["nyc", "sea"], 1);
+        assert!(has_only_remote_peers(&lone, store));
+        lone.datacenters[1].lost = true;
+        assert!(!has_only_remote_peers(&lone, store));
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 //!
 //! The choice is sticky. It changes when the store is lost or rejects an append, but not when a higher-ranked store
 //! returns, because a switch ends the streams that push to the bucket. It also leaves a store with a slow disk, until that
-//! has recovered.
+//! has recovered. If that store has no sibling, the bucket has no primary meanwhile.
 //!
 //! Stores and push servers learn of a new cluster map at different times, so a store may reject an append because it
 //! is not a replica in its own map. The search for a primary then widens in two steps:
@@ -91,9 +91,17 @@ impl Primaries {
         self.ctx.map().features.allows_version_2()
     }
 
-    /// Returns whether any store is reachable and accepts records.
+    /// Returns whether any store is reachable and accepts records. One [slow](LinkState::Slow) worker excludes its store,
+    /// because an idle worker does not detect the slow disk.
     pub(crate) fn any_reachable(&self) -> bool {
-        self.links.iter().any(|links| links.borrow().values().any(|link| link.stream().is_some()))
+        let (mut open, mut slow) = (BTreeSet::new(), BTreeSet::new());
+        for links in self.links.iter() {
+            for link in links.borrow().values() {
+                open.extend(link.stream().map(|stream| stream.node));
+                slow.extend((link.state() == LinkState::Slow).then_some(link.node()));
+            }
+        }
+        !open.is_subset(&slow)
     }
 
     /// Adds the datacenters that `EVERYWHERE` pushes are waiting for to `error`, if it is that of such a push.

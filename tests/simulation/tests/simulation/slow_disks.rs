@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
+use trunkline_api::status::{is_not_stored, reason, reason_of};
 use trunkline_api::v1::AckLevel;
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::services::{NoHooks, Options, Ticks};
@@ -55,6 +56,63 @@ async fn slow_disk(world: World, role: Role, level: AckLevel) {
     slowest_push(&client, level, 20).await.expect("the return fails no push");
     assert!(!is_slow());
     assert!(role != Role::MessageStore || appended() > appended_before, "the store is a primary again");
+}
+
+/// Starts three datacenters with one store each. Returns a client of nyc and one of mci.
+async fn start_lone_stores(world: &World) -> (Cluster, [Client; 2]) {
+    let map = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).groups(1, 1).build();
+    let options = Options { ticks: Ticks::ByTraffic, ..Options::default() };
+    let cluster = Cluster::start_with(world, &map, Arc::new(NoHooks), options).await;
+    let clients = ["nyc", "mci"].map(|name| cluster.client(&name.into(), &name.into()));
+    for client in &clients {
+        slowest_push(client, AckLevel::Local, 5).await.expect("no fault is active");
+    }
+    (cluster, clients)
+}
+
+#[test]
+fn slow_lone_store_sends_clients_to_another_datacenter_until_it_recovers() {
+    // The store must also detect its slow disk while it only gets copies.
+    for busy in [0, 1] {
+        Simulation::check(1, move |world| async move {
+            let (cluster, clients) = start_lone_stores(&world).await;
+            let [nyc, mci] = &clients;
+            let set_fsync =
+                |latency| drop(cluster.disk("nyc-message-store-1").clone().with_sync_latency(latency));
+            let is_ready = || cluster.running("nyc-push-1").is_ready();
+            set_fsync(SLOW_FSYNC);
+            slowest_push(&clients[busy], AckLevel::Local, 8).await;
+            for _ in 0..3 {
+                assert!(!is_ready());
+                let pushed = nyc.push("topic-0", "message", AckLevel::Local, PUSH_TIMEOUT).await;
+                let error = pushed.expect_err("the only store is slow");
+                assert!(
+                    is_not_stored(&error) && reason_of(&error).as_deref() == Some(reason::UNREACHABLE),
+                    "{error:?}"
+                );
+                let slowest = slowest_push(mci, AckLevel::Local, 5).await;
+                assert!(slowest.is_some_and(|took| took < SLOW_FSYNC), "{slowest:?}");
+            }
+
+            set_fsync(FAST_FSYNC);
+            slowest_push(mci, AckLevel::Local, 20).await.expect("the return fails no push");
+            assert!(is_ready());
+            slowest_push(nyc, AckLevel::Local, 1).await.expect("the store is the primary again");
+        });
+    }
+}
+
+#[test]
+fn lone_stores_that_are_all_slow_keep_their_pushes() {
+    Simulation::check(1, |world| async move {
+        let (cluster, clients) = start_lone_stores(&world).await;
+        let stores = cluster.names_where(|node| node.role == Role::MessageStore);
+        for store in &stores {
+            drop(cluster.disk(store).clone().with_sync_latency(SLOW_FSYNC));
+        }
+        join_all(clients.iter().map(|client| slowest_push(client, AckLevel::Local, 10))).await;
+        assert!(stores.iter().all(|store| !cluster.running(store).node.ctx.load.disk().is_slow()));
+    });
 }
 
 #[test]
