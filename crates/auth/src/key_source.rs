@@ -13,7 +13,7 @@ use trunkline_tls::{ClientTls, RELOAD_INTERVAL, Reloading};
 use crate::atomic_file;
 use crate::key_set::{KeySet, parse_jwks};
 use crate::options::IssuerOptions;
-use crate::provider_client::ProviderClient;
+use crate::provider_client::{NameLookup, ProviderClient};
 
 /// The time between two fetches when nothing is wrong.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
@@ -67,7 +67,7 @@ impl KeySource {
     }
 
     /// Updates `keys` forever. A failure leaves them unchanged.
-    pub(crate) async fn run(&self, keys: &KeySet) {
+    pub(crate) async fn run(&self, keys: &KeySet, lookup: NameLookup) {
         loop {
             match self {
                 Self::File(file) => {
@@ -77,7 +77,7 @@ impl KeySource {
                     }
                 }
                 Self::Provider(provider) => {
-                    let is_refreshed = provider.refresh(keys).await;
+                    let is_refreshed = provider.refresh(keys, lookup).await;
                     sleep(REFRESH_INTERVAL_MIN).await;
                     if is_refreshed {
                         let _ =
@@ -117,9 +117,9 @@ struct CachedKeys {
 
 impl Provider {
     /// Fetches the keys once, and returns whether that succeeded.
-    async fn refresh(&self, keys: &KeySet) -> bool {
+    async fn refresh(&self, keys: &KeySet, lookup: NameLookup) -> bool {
         let number = keys.start_fetch();
-        let fetched = timeout(FETCH_TIMEOUT, self.fetch()).await;
+        let fetched = timeout(FETCH_TIMEOUT, self.fetch(lookup)).await;
         match fetched.unwrap_or_else(|_| Err(format!("no response within {FETCH_TIMEOUT:?}"))) {
             Ok(fetched) => {
                 keys.replace(&fetched);
@@ -139,8 +139,8 @@ impl Provider {
         }
     }
 
-    async fn fetch(&self) -> Result<Vec<Value>, String> {
-        let client = ProviderClient::new(&self.options);
+    async fn fetch(&self, lookup: NameLookup) -> Result<Vec<Value>, String> {
+        let client = ProviderClient::new(&self.options, lookup);
         let url = match &self.options.jwks_url {
             Some(url) => url.clone(),
             None => client.discover("jwks_uri").await?.ok_or("the provider's metadata has no jwks_uri")?,

@@ -24,7 +24,7 @@ mod webhook_keys;
 pub use error::{Quoted, TokenError};
 pub use key_file::TOKEN_PATH;
 pub use options::{IssuerOptions, Options};
-pub use provider_client::ProviderClient;
+pub use provider_client::{Addresses, NameLookup, ProviderClient};
 pub use verifier::issued::{certificate_issued_at, token_id};
 pub use verifier::ticket::VerifiedTicket;
 pub use verifier::{TokenVerifier, VerifiedToken};

@@ -1,12 +1,15 @@
 //! HTTP requests to an identity provider.
 
 use std::error::Error;
-use std::iter;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::OnceLock;
+use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{io, iter, vec};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use http::uri::Scheme;
 use http::{Method, Request, StatusCode, Uri};
@@ -14,11 +17,13 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioExecutor;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use tower::Service;
 use trunkline_tls::ClientTls;
 
 use crate::error::Quoted;
@@ -36,11 +41,35 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
+/// The addresses of a host, with port 0, or the error of the lookup.
+pub type Addresses = BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
+
+/// The function that looks up a provider's host name. It should cache its answers, because a request times out while the
+/// system's resolver waits for two name servers that are down.
+#[derive(Clone, Copy, Debug)]
+pub struct NameLookup(pub fn(String) -> Addresses);
+
+impl Service<Name> for NameLookup {
+    type Response = vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let addresses = (self.0)(name.as_str().to_owned());
+        Box::pin(async move { addresses.await.map(Vec::into_iter) })
+    }
+}
+
 /// An HTTP client for one identity provider. It follows no redirects, and its errors never contain a request's body.
 #[derive(Debug)]
 pub struct ProviderClient {
     issuer: String,
     ca: Option<PathBuf>,
+    lookup: NameLookup,
     /// Loaded for the first HTTPS request.
     tls: OnceLock<ClientTls>,
     requests: Semaphore,
@@ -48,10 +77,11 @@ pub struct ProviderClient {
 
 impl ProviderClient {
     /// Creates a client. It makes no request yet.
-    pub fn new(options: &IssuerOptions) -> Self {
+    pub fn new(options: &IssuerOptions, lookup: NameLookup) -> Self {
         Self {
             issuer: options.issuer.clone(),
             ca: options.ca.clone(),
+            lookup,
             tls: OnceLock::new(),
             requests: Semaphore::new(REQUESTS_MAX),
         }
@@ -119,7 +149,7 @@ impl ProviderClient {
         let url = parse_url(url)?;
         let _permit = self.requests.acquire().await?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(self.tls_config(&url)?);
-        let mut tcp = HttpConnector::new();
+        let mut tcp = HttpConnector::new_with_resolver(self.lookup);
         tcp.enforce_http(false);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let connector = connector.https_or_http().enable_http1().wrap_connector(tcp);
@@ -159,4 +189,15 @@ impl ProviderClient {
 
 fn is_https(url: &Uri) -> bool {
     url.scheme() == Some(&Scheme::HTTPS)
+}
+
+#[cfg(test)]
+impl NameLookup {
+    /// Resolves every name to 127.0.0.1.
+    pub(crate) const LOOPBACK: Self = Self(loopback);
+}
+
+#[cfg(test)]
+fn loopback(_host: String) -> Addresses {
+    Box::pin(std::future::ready(Ok(vec![SocketAddr::from(([127, 0, 0, 1], 0))])))
 }

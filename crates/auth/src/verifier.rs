@@ -22,6 +22,7 @@ use crate::key::{Key, TokenHeader};
 use crate::key_set::KeySet;
 use crate::key_source::KeySource;
 use crate::options::{IssuerOptions, Options};
+use crate::provider_client::NameLookup;
 use crate::{OWN_ISSUER_NAME, clock, key_file, own_issuer};
 
 /// The number of cached tokens. They take 64 MiB if all have the largest size, and their identity groups at most 128 MiB.
@@ -164,8 +165,11 @@ impl TokenVerifier {
     }
 
     /// Reloads key files and fetches keys from identity providers. Spawn it once; it never returns.
-    pub async fn run(self) {
-        futures::future::join_all(self.0.issuers.iter().map(|issuer| issuer.source.run(&issuer.keys))).await;
+    pub async fn run(self, lookup: NameLookup) {
+        futures::future::join_all(
+            self.0.issuers.iter().map(|issuer| issuer.source.run(&issuer.keys, lookup)),
+        )
+        .await;
         std::future::pending().await
     }
 

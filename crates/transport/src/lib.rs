@@ -40,7 +40,7 @@ pub use listener::{
     raise_open_files_limit,
 };
 pub use routes::{Routes, is_starting};
-pub use trunkline_channel::{Credentials, Dial, GrpcTransport, Socket, is_tls_failure};
+pub use trunkline_channel::{Credentials, Dial, GrpcTransport, Resolver, Socket, is_tls_failure};
 pub use wan::{Wan, WanBytes};
 pub use wan_dialer::WanDialer;
 pub use webhooks::TcpWebhooks;

@@ -2,20 +2,29 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use trunkline_auth::{IssuerOptions, TokenVerifier};
+use trunkline_auth::{Addresses, IssuerOptions, NameLookup, TokenVerifier};
 use trunkline_cluster::metrics::{computed_counter, computed_gauge};
 use trunkline_rpc::Process;
 use trunkline_tls::{KeyPairFiles, NodeFiles, NodeRole, NodeTls};
-use trunkline_transport::{Audience, GrpcTransport, Security, roles};
+use trunkline_transport::{Audience, GrpcTransport, Resolver, Security, roles};
 use trunkline_types::{ClusterMap, Role};
 
 use crate::startup_error::StartupError;
+
+/// Looks up the host names of identity providers. Their addresses stay in use during a day without name servers.
+pub(crate) const PROVIDER_LOOKUP: NameLookup = NameLookup(look_up_provider);
+
+fn look_up_provider(host: String) -> Addresses {
+    static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(Duration::from_secs(24 * 60 * 60)));
+    Box::pin(async move { RESOLVER.resolve(&host).await })
+}
 
 /// The section `[tls]`: the certificate with which a process encrypts its traffic and authenticates its callers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,7 +176,7 @@ impl ProcessSecurity {
         for (_, tls) in &self.certificates {
             process.spawn("reload certificates", tls.clone().run());
         }
-        process.spawn("reload token keys", self.tokens.clone().run());
+        process.spawn("reload token keys", self.tokens.clone().run(PROVIDER_LOOKUP));
     }
 
     /// Makes the nodes of `role` reject the node certificates that `map` revokes: now, and for as long as `process` runs.

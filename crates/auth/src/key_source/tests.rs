@@ -14,9 +14,10 @@ use trunkline_tls::tokio_rustls::TlsAcceptor;
 use super::*;
 use crate::issue::{Authority, LEAF_TTL, Leaf, TokenKey, Validity};
 use crate::provider_client::RESPONSE_BYTES_MAX;
-use crate::{Options, TokenError, TokenVerifier};
+use crate::{Addresses, Options, TokenError, TokenVerifier};
 
 const DISCOVERY: &str = "/.well-known/openid-configuration";
+const LOOKUP: NameLookup = NameLookup::LOOPBACK;
 
 struct Server {
     listener: TcpListener,
@@ -113,7 +114,7 @@ async fn unknown_key_causes_one_early_fetch() {
         assert_eq!(verified.check(), Err(TokenError::KeyWithdrawn));
     };
     tokio::select! {
-        () = verifier.clone().run() => unreachable!(),
+        () = verifier.clone().run(LOOKUP) => unreachable!(),
         () = server.during(rotate) => {}
     }
     assert_eq!(server.key_requests.load(Ordering::Relaxed), 2);
@@ -128,10 +129,10 @@ async fn only_a_later_successful_fetch_proves_a_token_invalid() {
     keys.complete_fetch(earlier);
     assert!(!keys.request_fetch("first"), "that fetch had started before the token arrived");
 
-    assert!(server.during(provider.refresh(&keys)).await);
+    assert!(server.during(provider.refresh(&keys, LOOKUP)).await);
     assert_eq!([keys.request_fetch("first"), keys.request_fetch("second")], [true, false]);
     server.set("/keys", "<html>");
-    assert!(!server.during(provider.refresh(&keys)).await);
+    assert!(!server.during(provider.refresh(&keys, LOOKUP)).await);
     assert_eq!([keys.request_fetch("first"), keys.request_fetch("second")], [true, false]);
 }
 
@@ -149,20 +150,34 @@ async fn failed_fetch_keeps_the_keys() {
     ] {
         let server = Server::start(&key, None).await;
         let (provider, keys) = (Provider { options: server.options(), cache: None }, key_set());
-        assert!(server.during(provider.refresh(&keys)).await);
+        assert!(server.during(provider.refresh(&keys, LOOKUP)).await);
         server.set(path, body.replace("URL", &server.url));
-        let error = server.during(provider.fetch()).await.unwrap_err();
+        let error = server.during(provider.fetch(LOOKUP)).await.unwrap_err();
         assert!(error.contains(expected), "{error}");
-        assert!(!server.during(provider.refresh(&keys)).await);
+        assert!(!server.during(provider.refresh(&keys, LOOKUP)).await);
         assert_eq!((keys.keys().unwrap().len(), keys.refresh_failures()), (1, 1));
     }
+}
+
+#[tokio::test]
+async fn host_name_is_resolved_by_the_given_lookup() {
+    let server = Server::start(&TokenKey::generate().unwrap(), None).await;
+    let jwks_url = Some(format!("{}/keys", server.url.replace("127.0.0.1", "localhost")));
+    let provider = Provider { options: IssuerOptions { jwks_url, ..server.options() }, cache: None };
+    assert_eq!(server.during(provider.fetch(LOOKUP)).await.unwrap().len(), 1);
+
+    fn fail(host: String) -> Addresses {
+        Box::pin(std::future::ready(Err(std::io::Error::other(host + " is unknown"))))
+    }
+    let error = server.during(provider.fetch(NameLookup(fail))).await.unwrap_err();
+    assert!(error.contains("localhost is unknown"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn silent_provider_times_out() {
     let server = Server::start(&TokenKey::generate().unwrap(), None).await;
     let provider = Provider { options: server.options(), cache: None };
-    assert_eq!(timeout(2 * FETCH_TIMEOUT, provider.refresh(&key_set())).await, Ok(false));
+    assert_eq!(timeout(2 * FETCH_TIMEOUT, provider.refresh(&key_set(), LOOKUP)).await, Ok(false));
 }
 
 #[tokio::test]
@@ -174,7 +189,7 @@ async fn restart_uses_the_cached_keys_of_the_same_source() {
     let Ok(KeySource::Provider(provider)) = KeySource::open(&options, Some(cache.path()), &key_set()) else {
         panic!()
     };
-    assert!(server.during(provider.refresh(&key_set())).await);
+    assert!(server.during(provider.refresh(&key_set(), LOOKUP)).await);
 
     let verify = |options| server.verifier(options, Some(cache.path())).verify(&server.token(&key));
     verify(options).unwrap();
@@ -200,9 +215,9 @@ async fn https_provider_is_verified() {
         Provider { options: IssuerOptions { ca: Some(file.clone()), ..server.options() }, cache: None };
 
     fs::write(&file, Authority::generate("corp").unwrap().pem()).unwrap();
-    assert!(server.during(provider.fetch()).await.unwrap_err().contains("UnknownIssuer"));
+    assert!(server.during(provider.fetch(LOOKUP)).await.unwrap_err().contains("UnknownIssuer"));
     fs::write(&file, ca.pem()).unwrap();
-    assert_eq!(server.during(provider.fetch()).await.unwrap().len(), 1);
+    assert_eq!(server.during(provider.fetch(LOOKUP)).await.unwrap().len(), 1);
     server.set(DISCOVERY, json!({"issuer": server.url, "jwks_uri": "http://127.0.0.1/keys"}));
-    assert!(server.during(provider.fetch()).await.unwrap_err().contains("not HTTPS"));
+    assert!(server.during(provider.fetch(LOOKUP)).await.unwrap_err().contains("not HTTPS"));
 }

@@ -50,7 +50,9 @@ impl Fixture {
     async fn replace_own_keys(&self, keys: &[&TokenKey]) {
         let keys: Vec<Value> = keys.iter().map(|key| jwk(key)).collect();
         fs::write(self.directory.path().join("own"), json!({"keys": keys}).to_string()).unwrap();
-        tokio::time::timeout(Duration::from_secs(3), self.verifier.clone().run()).await.unwrap_err();
+        tokio::time::timeout(Duration::from_secs(3), self.verifier.clone().run(NameLookup::LOOPBACK))
+            .await
+            .unwrap_err();
     }
 }
 
@@ -318,7 +320,9 @@ async fn withdrawing_a_key_invalidates_only_its_tokens() {
 async fn damaged_file_keeps_the_previous_keys() {
     let fixture = Fixture::new();
     fs::write(fixture.directory.path().join("own"), "{\"keys\": [").unwrap();
-    tokio::time::timeout(Duration::from_secs(3), fixture.verifier.clone().run()).await.unwrap_err();
+    tokio::time::timeout(Duration::from_secs(3), fixture.verifier.clone().run(NameLookup::LOOPBACK))
+        .await
+        .unwrap_err();
     assert!(fixture.verifier.refresh_failures() > 0);
     fixture.verifier.verify(&token(&fixture.own, "alice")).unwrap();
 }

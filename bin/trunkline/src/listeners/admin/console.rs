@@ -12,6 +12,7 @@ use trunkline_transport::{Credentials, GrpcTransport, Pages, Visitor};
 use trunkline_types::DatacenterName;
 
 use crate::environment::Environment;
+use crate::environment::security::PROVIDER_LOOKUP;
 use crate::startup_error::StartupError;
 
 /// Adds the console to `pages`, unless it is turned off. `options.ca` must be set if the process has a certificate.
@@ -29,7 +30,7 @@ pub(super) fn mount(
         Arc::new(Provider {
             name: issuer.name.clone(),
             audience: issuer.audience.clone(),
-            client: ProviderClient::new(issuer),
+            client: ProviderClient::new(issuer, PROVIDER_LOOKUP),
         }) as Arc<dyn IdentityProvider>
     });
     let console =
