@@ -1,10 +1,14 @@
 //! The operator's keys for archived messages, in the file `archive.key-file`.
+//!
+//! An encrypted object key is a line with the IDs of the operator's keys, followed by an age file. The stores record these IDs in each
+//! location, to recognize a wrong key.
 
 use std::path::Path;
 
 use bytes::Bytes;
 use trunkline_ports::objects::{KeyError, KeyRing, ObjectKey};
 use trunkline_tls::{File, FileError, Reloading};
+use trunkline_types::hash64;
 
 use crate::keys::Keys;
 
@@ -16,7 +20,14 @@ const NO_KEY_FITS: &str = "no key in archive.key-file fits; all stores need the 
 
 /// The keys in a file, which is reloaded when it changes. Without a file, every operation fails.
 #[derive(Debug)]
-pub struct KeyFile(Option<Reloading<Keys>>);
+pub struct KeyFile(Option<Reloading<Contents>>);
+
+#[derive(Debug)]
+struct Contents {
+    keys: Keys,
+    /// The hashes of the public keys, in the order of the file, and separated by spaces.
+    ids: String,
+}
 
 impl KeyFile {
     /// Loads a file in the format of `age-keygen`.
@@ -28,7 +39,7 @@ impl KeyFile {
         path.map(load).transpose().map(Self)
     }
 
-    fn file(&self) -> Result<&Reloading<Keys>, KeyError> {
+    fn file(&self) -> Result<&Reloading<Contents>, KeyError> {
         self.0.as_ref().ok_or_else(|| KeyError(NOT_SET.to_owned()))
     }
 }
@@ -38,26 +49,35 @@ impl KeyRing for KeyFile {
         let (file, key) = (self.file()?, ObjectKey(rand::random()));
         // The previous keys may now exist only in this process, so they must encrypt no further object.
         file.try_reload().map_err(|_| KeyError(UNUSABLE.to_owned()))?;
-        let encrypted = file.get().encrypt(&key.0).expect("`parse` has encrypted to these keys");
+        let contents = file.get();
+        let mut encrypted = format!("{}\n", contents.ids).into_bytes();
+        encrypted.extend(contents.keys.encrypt(&key.0).expect("`parse` has encrypted to these keys"));
         Ok((key, Bytes::copy_from_slice(&encrypted)))
     }
 
     fn decrypt(&self, encrypted: &[u8]) -> Result<ObjectKey, KeyError> {
         let file = self.file()?;
-        let decrypted = file.fresh().decrypt(encrypted).or_else(|| {
+        let age_file = encrypted.splitn(2, |&byte| byte == b'\n').nth(1).unwrap_or_default();
+        let decrypted = file.fresh().keys.decrypt(age_file).or_else(|| {
             // Another store may already use a key that was added since the last check.
             file.reload();
-            file.get().decrypt(encrypted)
+            file.get().keys.decrypt(age_file)
         });
         let key = decrypted.and_then(|key| key.try_into().ok());
         key.map(ObjectKey).ok_or_else(|| KeyError(NO_KEY_FITS.to_owned()))
     }
 }
 
-fn parse(file: &File) -> Result<Keys, FileError> {
+fn parse(file: &File) -> Result<Contents, FileError> {
     let keys = Keys::parse(&file.bytes, &[]).map_err(|error| file.error(error.to_string()))?;
     keys.encrypt(&[]).map_err(|error| file.error(format!("has keys of two kinds; they {error}")))?;
-    Ok(keys)
+    let mut ids = Vec::new();
+    // `Keys` sorts the keys of a whole file. A comment has no key.
+    for line in file.bytes.split(|&byte| byte == b'\n') {
+        let public_keys = Keys::parse(line, &[]).map(|key| key.recipients()).unwrap_or_default();
+        ids.extend(public_keys.iter().map(|public_key| format!("{:016x}", hash64(public_key.as_bytes()))));
+    }
+    Ok(Contents { keys, ids: ids.join(" ") })
 }
 
 #[cfg(test)]
@@ -125,6 +145,20 @@ mod tests {
         let (key, encrypted) = other_store.unwrap().generate().unwrap();
         fs::write(&file, new).unwrap();
         assert_eq!(ring.unwrap().decrypt(&encrypted).unwrap().0, key.0);
+    }
+
+    #[test]
+    fn encrypted_key_starts_with_the_ids_in_the_order_of_the_file() {
+        let ids = |text: &str| {
+            let (_, encrypted) = load(text).0.unwrap().generate().unwrap();
+            String::from_utf8_lossy(&encrypted).lines().next().unwrap().to_owned()
+        };
+        let (one, other) = (generate_key(), generate_key());
+        let (id_of_one, id_of_other) = (ids(&one), ids(&other));
+        assert!(id_of_one.len() == 16 && id_of_one != id_of_other, "{id_of_one} {id_of_other}");
+        assert_eq!(ids(&format!("{one}{other}")), format!("{id_of_one} {id_of_other}"));
+        assert_eq!(ids(&format!("{other}{one}")), format!("{id_of_other} {id_of_one}"));
+        assert_eq!(ids(&format!("\u{feff}{}", one.replace('\n', " \r\n"))), id_of_one);
     }
 
     #[test]

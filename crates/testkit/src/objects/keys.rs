@@ -41,13 +41,17 @@ impl KeyRing for MemoryKeys {
         }
         let mut key = ObjectKey([0; 32]);
         key.0.chunks_mut(8).for_each(|part| part.copy_from_slice(&self.random.bits().to_be_bytes()));
-        let encrypted = key.0.into_iter().chain(names.iter().flat_map(|name| tag(name, &key))).collect();
-        Ok((key, encrypted))
+        // The names are the IDs of the keys, which stores expect in the first line.
+        let mut encrypted = format!("{}\n", names.join(" ")).into_bytes();
+        encrypted.extend(key.0);
+        encrypted.extend(names.iter().flat_map(|name| tag(name, &key)));
+        Ok((key, encrypted.into()))
     }
 
     fn decrypt(&self, encrypted: &[u8]) -> Result<ObjectKey, KeyError> {
         let no_key = || KeyError("none of the node's keys fits".to_owned());
-        let (key, tags) = encrypted.split_first_chunk().ok_or_else(no_key)?;
+        let after_ids = encrypted.splitn(2, |&byte| byte == b'\n').nth(1).ok_or_else(no_key)?;
+        let (key, tags) = after_ids.split_first_chunk().ok_or_else(no_key)?;
         let key = ObjectKey(*key);
         let fits = |name: &String| tags.chunks(8).any(|found| found == tag(name, &key));
         let has_key = self.names.locked().iter().any(fits);

@@ -39,12 +39,12 @@ enum RequestKind {
     Configuration,
 }
 
-/// A marker that this store has read and decrypted.
+/// A successful check of the marker and of this store's keys.
 #[derive(Clone, Debug)]
 pub(super) struct VerifiedMarker {
-    pub(super) stored: Bytes,
+    /// An object key that is encrypted to the checked keys. It shows whether the store still has one of them.
+    pub(super) encrypted_key: Bytes,
     pub(super) until: Instant,
-    pub(super) renew_at: Instant,
 }
 
 /// An opened location.

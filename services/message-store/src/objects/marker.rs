@@ -1,15 +1,15 @@
 //! Checks that a location belongs to this cluster, and that this store has its key.
 //!
-//! The *marker*, `<cluster>/marker`, is a small encrypted object. A store writes to a location, or deletes there, only while it can
-//! read the marker. The marker is first written when every store has written a *probe* there, and has read and decrypted those of
-//! all others. A voter of group 0 directs these [steps](run_step):
+//! A store writes to a location, or deletes there, only while it can read the *marker*, `<cluster>/marker`, and has a key that is
+//! valid in the location's [`KeyRecords`]. Both are first written when every store has written an encrypted *probe* there, and has
+//! read and decrypted those of all others. A voter of group 0 directs these [steps](run_step):
 //!
 //! - for `trunkline archive set`, before the cluster map changes;
 //! - on its own for the locations of a cluster's first map, as soon as all stores run. That changes no map, and needs no operator.
 //!   Until then [`verify`] fails, so nothing is archived.
 //!
-//! [`verify`] regularly encrypts the marker again to the store's current keys. The marker thus follows a rotation that first adds
-//! a key and later removes the old one, but a store whose key was replaced cannot read it.
+//! The marker is not encrypted, so it stays valid when the keys change, and a late write of it does no harm. It has the IDs of its
+//! writer's keys, but only to distinguish a wrong key from a location that has lost its records.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,13 +24,12 @@ use trunkline_types::{ClusterId, MutexExt as _, NodeId, hash64};
 use trunkline_wire::internal::{CheckLocationRequest, CheckLocationResponse, LocationStep};
 
 use super::encryption::{DecodeError, ObjectCipher};
+use super::key_records::{KeyRecords, decode_ids, encode_ids, key_ids};
 use super::location::{Location, VerifiedMarker};
 use super::locations::Locations;
 
 /// How long [`verify`] relies on a marker that it has read.
 const VERIFIED_FOR: Duration = Duration::from_secs(60);
-/// How often [`verify`] encrypts the marker again. It cannot find out whether the keys have changed.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of listed objects among which a check searches for those of another cluster.
 const LISTED_OBJECTS_MAX: usize = 2_000;
 const PROBE_READS_MAX: usize = 16;
@@ -44,9 +43,14 @@ pub(crate) enum MarkerError {
         "the cluster's marker is missing or damaged; if the location is the right one and is mounted, run `trunkline archive set`"
     )]
     Missing,
-    /// The first field describes the object.
-    #[error("{0} cannot be decrypted, because the store lacks its key: {1}")]
-    WrongKey(String, KeyError),
+    #[error(
+        "the store has none of the cluster's current keys; all stores need the same archive.key-file, and a rotation must add the new \
+         key before it removes the old one"
+    )]
+    WrongKey,
+    /// The first field is the name of the store that has written the probe.
+    #[error("the object that {0} has just written cannot be decrypted, because the store lacks its key: {1}")]
+    KeysDiffer(String, KeyError),
     #[error(transparent)]
     NoKey(#[from] KeyError),
     #[error(
@@ -60,37 +64,49 @@ pub(crate) enum MarkerError {
     NotShared(String),
 }
 
-/// Checks that `location` has this cluster's marker, and that the current keys decrypt it. Makes no request for a minute after a
-/// success, unless a read has failed since. A missing marker or key, or a broken credentials file, becomes the location's
-/// [failure](Location::failure).
+/// The result of a successful [`read_marker`].
+struct Findings<'a> {
+    /// The marker as it is stored.
+    marker: Bytes,
+    /// An object key that is encrypted to the keys of `records`.
+    encrypted_key: Bytes,
+    records: KeyRecords<'a>,
+}
+
+/// Checks that `location` has this cluster's marker, and that one of the current keys is valid there. Records the changes of the
+/// keys. Makes no request for a minute after a success, unless a read has failed since. A missing marker or key, or a broken
+/// credentials file, becomes the location's [failure](Location::failure).
 pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
     locations.check_configuration(location)?;
     let cached = location.verified.locked().clone();
     // The key file may have been replaced since.
     let is_valid = |marker: &VerifiedMarker| {
-        Instant::now() < marker.until && decode(locations, &marker.stored, "the marker").is_ok()
+        Instant::now() < marker.until
+            && locations.keys().is_ok_and(|keys| keys.decrypt(&marker.encrypted_key).is_ok())
     };
     if !location.fails_reads() && cached.as_ref().is_some_and(is_valid) {
         return Ok(());
     }
-    let (stored, now) = (read_marker(locations, location).await?, Instant::now());
-    let mut renew_at = cached.map_or(now, |marker| marker.renew_at);
+    let Findings { marker, encrypted_key, records } = read_marker(locations, location).await?;
+    let until = Instant::now() + VERIFIED_FOR;
+    // The location reports a failed update, and the next check repeats it.
+    let is_updated = records.update().await.is_ok();
     // Only a write ends the failure of writes, and this store may have nothing else to write.
-    if renew_at <= now || location.failure().is_some() {
-        let renewed = encode(locations)?;
-        // Only keys that decrypt the marker may replace it. They can have changed since the read.
-        decode(locations, &stored, "the marker")?;
-        if location.put(marker_path(locations), vec![renewed]).await.is_ok() {
-            renew_at = now + RENEWAL_INTERVAL;
-        }
+    if is_updated && location.failure().is_some() {
+        let _ = location.put(marker_path(locations), vec![marker]).await;
     }
-    *location.verified.locked() = Some(VerifiedMarker { stored, until: now + VERIFIED_FOR, renew_at });
+    *location.verified.locked() = Some(VerifiedMarker { encrypted_key, until });
     Ok(())
 }
 
-/// Writes the marker, which allows all stores to use `location`.
+/// Records this store's keys and writes the marker, which allows all stores with one of those keys to use `location`.
 pub(crate) async fn create(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
-    Ok(location.put(marker_path(locations), vec![encode(locations)?]).await?)
+    let (_, encrypted_key) = locations.keys()?.generate()?;
+    let ids = key_ids(&encrypted_key);
+    let marker = encode_ids(&ids);
+    let records = KeyRecords::read(location, locations.cluster(), ids).await?;
+    records.update().await?;
+    Ok(location.put(marker_path(locations), vec![marker]).await?)
 }
 
 /// Serves `CheckLocation` on the store `me`.
@@ -104,7 +120,7 @@ pub(crate) async fn run_step(
     let step = async {
         match request.step() {
             LocationStep::ReadMarker => read_marker_or_owner(locations, location).await,
-            LocationStep::WriteProbe => Ok(location.put(own_probe, vec![encode(locations)?]).await?),
+            LocationStep::WriteProbe => Ok(location.put(own_probe, vec![encode_probe(locations)?]).await?),
             LocationStep::ReadProbes => {
                 read_probes(locations, location, request.nonce, &request.writers).await
             }
@@ -125,11 +141,9 @@ pub(crate) async fn run_step(
     }
 }
 
-/// Returns the stored marker, and records the outcome in `location`.
-async fn read_marker(locations: &Locations, location: &Location) -> Result<Bytes, MarkerError> {
-    let stored = read(locations, location, marker_path(locations), "the marker").await;
-    // A key ring that still decrypts may be unable to encrypt, which stops uploads too.
-    let result = stored.and_then(|stored| Ok(encode(locations).map(|_| stored)?));
+/// Calls [`read_marker_and_keys`], and records the outcome in `location`.
+async fn read_marker<'a>(locations: &Locations, location: &'a Location) -> Result<Findings<'a>, MarkerError> {
+    let result = read_marker_and_keys(locations, location).await;
     match &result {
         Ok(_) => location.set_marker_error(None),
         Err(MarkerError::Request(_)) => {}
@@ -139,6 +153,23 @@ async fn read_marker(locations: &Locations, location: &Location) -> Result<Bytes
         }
     }
     result
+}
+
+/// Fails unless `location` has the marker, and one of the current keys is valid there. Writes nothing.
+async fn read_marker_and_keys<'a>(
+    locations: &Locations,
+    location: &'a Location,
+) -> Result<Findings<'a>, MarkerError> {
+    let marker = read(location, marker_path(locations)).await?;
+    let ids_of_writer = decode_ids(&marker).ok_or(MarkerError::Missing)?;
+    let (_, encrypted_key) = locations.keys()?.generate()?;
+    let records = KeyRecords::read(location, locations.cluster(), key_ids(&encrypted_key)).await?;
+    if records.has_valid_key() {
+        return Ok(Findings { marker, encrypted_key, records });
+    }
+    // A write of the marker can arrive after the location was emptied.
+    let records_of_writer = KeyRecords::read(location, locations.cluster(), ids_of_writer).await?;
+    Err(if records_of_writer.is_empty() { MarkerError::Missing } else { MarkerError::WrongKey })
 }
 
 /// Like [`read_marker`], but fails with [`MarkerError::OtherCluster`] if that is why the marker is missing.
@@ -174,42 +205,37 @@ async fn read_probes(
     location.list(probe_folder(locations)).try_next().await?;
     let read_probe = |(writer, name): (u64, String)| async move {
         let path = probe_path(locations, nonce, NodeId(writer));
-        match read(locations, location, path, &format!("the object that {name} has just written")).await {
+        match read(location, path).await.and_then(|stored| check_probe(locations, &stored, &name)) {
             Err(MarkerError::Missing) => Err(MarkerError::NotShared(name)),
-            result => result.map(drop),
+            result => result,
         }
     };
     stream::iter(writers.clone()).map(read_probe).buffered(PROBE_READS_MAX).try_collect().await
 }
 
-/// Returns a marker or a probe as it is stored, if the current keys decrypt it.
-async fn read(
-    locations: &Locations,
-    location: &Location,
-    path: String,
-    description: &str,
-) -> Result<Bytes, MarkerError> {
+/// Returns a marker or a probe as it is stored.
+async fn read(location: &Location, path: String) -> Result<Bytes, MarkerError> {
     match location.get(path, None).await {
-        Ok(stored) => decode(locations, &stored, description).map(|()| stored),
         Err(ObjectError::Missing) => Err(MarkerError::Missing),
-        Err(error) => Err(error.into()),
+        result => result.map_err(MarkerError::Request),
     }
 }
 
-/// Returns a marker or a probe: an encrypted footer with the cluster's ID, and a hash that distinguishes damage from a wrong key.
-fn encode(locations: &Locations) -> Result<Bytes, KeyError> {
+/// Returns an encrypted footer with the cluster's ID, and a hash that distinguishes damage from a wrong key.
+fn encode_probe(locations: &Locations) -> Result<Bytes, KeyError> {
     let content = locations.cluster().0.to_be_bytes().to_vec();
     let footer = ObjectCipher::generate(locations.keys()?)?.into_footer(content);
     Ok([&footer[..], &hash64(&footer).to_be_bytes()].concat().into())
 }
 
-fn decode(locations: &Locations, stored: &[u8], description: &str) -> Result<(), MarkerError> {
+/// Checks that the current keys decrypt the probe of the store `writer`.
+fn check_probe(locations: &Locations, stored: &[u8], writer: &str) -> Result<(), MarkerError> {
     let intact = stored.split_last_chunk().filter(|(footer, hash)| hash64(footer).to_be_bytes() == **hash);
     let (footer, _) = intact.ok_or(MarkerError::Missing)?;
     match ObjectCipher::from_footer(locations.keys()?, footer) {
         Ok((_, content)) if content[..] == locations.cluster().0.to_be_bytes() => Ok(()),
         Ok(_) | Err(DecodeError::Damaged(_)) => Err(MarkerError::Missing),
-        Err(DecodeError::Key(error)) => Err(MarkerError::WrongKey(description.to_owned(), error)),
+        Err(DecodeError::Key(error)) => Err(MarkerError::KeysDiffer(writer.to_owned(), error)),
     }
 }
 

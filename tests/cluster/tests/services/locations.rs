@@ -22,6 +22,7 @@ const LONG: Duration = Duration::from_secs(180);
 const TOPIC: &str = "orders";
 const URLS: [(&str, &str); 3] = [("nyc", "s3://nyc"), ("mci", "s3://mci"), ("sea", "s3://sea")];
 const ODD_STORE: &str = "sea-message-store-2";
+const WRONG_KEY: &str = "none of the cluster's current keys";
 
 /// Gives [`ODD_STORE`] its own key file, and optionally its own view of all locations.
 #[derive(Debug)]
@@ -169,7 +170,8 @@ fn location_is_refused_unless_every_store_can_use_it() {
         cluster.admin().declare_lost(&"sea".into()).await.unwrap();
         assert!(cluster.admin().set_locations(&URLS).await.unwrap());
         assert!(!cluster.admin().set_locations(&URLS).await.unwrap());
-        assert_eq!(mci.paths(), [format!("{}/marker", cluster.map().cluster)]);
+        let paths = ["keys/first", "marker"].map(|name| format!("{}/{name}", cluster.map().cluster));
+        assert_eq!(mci.paths(), paths);
         push_and_archive(&cluster, "one").await;
     });
 }
@@ -193,30 +195,36 @@ fn first_map_archives_nothing_unless_all_stores_share_its_locations() {
 }
 
 #[test]
-fn marker_follows_a_key_rotation_but_not_a_replaced_key() {
+fn key_rotation_survives_late_writes_and_other_keys_are_refused() {
     Simulation::check(2, async |world| {
         let (cluster, odd_keys) =
             start_archiving(&world, small(MapBuilder::with_datacenters(&["sea"]), 2)).await;
         assert_eq!(cluster.map().version, 1, "the first locations need no operator and no new map");
         let set_keys = |names: &[&str]| [cluster.objects().keys(), &odd_keys].map(|keys| keys.set(names));
-        let path = format!("{}/marker", cluster.map().cluster);
-        let size = || cluster.objects().of("sea").get(&path).unwrap().len();
-        let before = size();
+        let sea = cluster.objects().of("sea");
+        let path = |name: &str| format!("{}/{name}", cluster.map().cluster);
+        let first_writes = ["keys/first", "marker"].map(|name| (path(name), sea.get(&path(name)).unwrap()));
         set_keys(&["first", "second"]);
-        eventually(4 * LONG, "a marker for two keys", async || (size() > before).then_some(())).await;
+        eventually(LONG, "the record of the new key", async || sea.get(&path("keys/second"))).await;
         set_keys(&["second"]);
+        eventually(LONG, "the retirement of the old key", async || sea.get(&path("keys/first.retired")))
+            .await;
+        for (path, object) in first_writes {
+            sea.insert(&path, object);
+        }
+        assert!(!cluster.admin().set_locations(&[]).await.unwrap());
         push_and_archive(&cluster, "two").await;
 
         odd_keys.set(&["unrelated"]);
         let is_failing = async || {
             let locations = cluster.status(ODD_STORE)?.archive?.locations;
-            locations
-                .iter()
-                .any(|location| location.error.contains("marker cannot be decrypted"))
-                .then_some(())
+            locations.iter().any(|location| location.error.contains(WRONG_KEY)).then_some(())
         };
         eventually(LONG, "the error in the status", is_failing).await;
         assert_refused(&cluster, &[], &format!("{ODD_STORE} cannot use")).await;
+        odd_keys.set(&["first"]);
+        assert_refused(&cluster, &[], WRONG_KEY).await;
+        assert_eq!(sea.get(&path("keys/unrelated")), None);
     });
 }
 
@@ -245,6 +253,20 @@ fn repeated_command_has_an_emptied_location_filled_again() {
     Simulation::check(2, async |world| {
         let (cluster, _) = start_archiving(&world, small(MapBuilder::three_datacenters(), 1)).await;
         cluster.objects().of("sea").empty();
+        assert!(cluster.admin().set_locations(&[]).await.unwrap());
+        wait_until_filled(&cluster, 1).await;
+        assert_eq!(names(&cluster, "s3://sea"), names(&cluster, "s3://nyc"));
+    });
+}
+
+#[test]
+fn late_marker_does_not_hide_that_a_location_was_emptied() {
+    Simulation::check(2, async |world| {
+        let (cluster, _) = start_archiving(&world, small(MapBuilder::three_datacenters(), 1)).await;
+        let (sea, path) = (cluster.objects().of("sea"), format!("{}/marker", cluster.map().cluster));
+        let marker = sea.get(&path).unwrap();
+        sea.empty();
+        sea.insert(&path, marker);
         assert!(cluster.admin().set_locations(&[]).await.unwrap());
         wait_until_filled(&cluster, 1).await;
         assert_eq!(names(&cluster, "s3://sea"), names(&cluster, "s3://nyc"));
@@ -318,7 +340,7 @@ fn store_with_another_key_does_not_take_over_buckets() {
         eventually(LONG, "the change", async || admin.change(add.clone(), 0).await.ok()).await;
         let is_only_obstacle = async || {
             let waits = admin.progress().await.ok()?.waiting_for;
-            let has_wrong_key = waits.iter().all(|wait| wait.reason.contains("marker cannot be decrypted"));
+            let has_wrong_key = waits.iter().all(|wait| wait.reason.contains(WRONG_KEY));
             (has_wrong_key && !waits.is_empty()).then_some(())
         };
         eventually(LONG, "the end of the copy", is_only_obstacle).await;

@@ -162,22 +162,18 @@ def test_broken_credentials_file_is_named_and_stops_no_read(cluster):
 
 
 def test_key_rotates_without_a_restart(cluster, seaweed):
-    def have_markers_keys(count):
-        cluster.cli("archive", "set")
-        return all(seaweed.read(prefix, marker).count(b"-> X25519 ") == count for prefix in cluster.prefixes.values())
-
     old_key = cluster.key_file.read_text()
     cluster.archive("old")
-    marker = min(seaweed.objects(cluster.prefixes["nyc"])).split("/")[0] + "/marker"
     cluster.certs_command("certs", "add-archive-key")
-    wait_until(lambda: have_markers_keys(2), PATIENCE)
+    cluster.cli("archive", "set")
     both = cluster.archive("both")
-    # A write of a marker that began before the new key was added can have arrived late.
-    wait_until(lambda: have_markers_keys(2), PATIENCE)
     cluster.key_file.write_text(cluster.key_file.read_text().removeprefix(old_key))
-    wait_until(lambda: have_markers_keys(1), PATIENCE)
     new = cluster.archive("new")
     assert payloads(cluster.client("sea", "both").read(40)) == both and payloads(cluster.client("sea", "new").read(40)) == new
+
+    cluster.cli("archive", "set")
+    cluster.key_file.write_text(old_key)
+    assert "none of the cluster's current keys" in cluster.cli("archive", "set", check=False).stderr
 
 
 def test_new_store_and_last_datacenter_read_the_archive(cluster, seaweed):

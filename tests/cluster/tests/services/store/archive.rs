@@ -354,7 +354,12 @@ async fn replaced_key_archives_nothing_and_is_reported() {
     .await;
     let failing = || cluster.nodes[MCI].metric("message_store_archive_location_failing{datacenter=\"sea\"}");
     until(LONG, "the report", || failing() == Some(1.0)).await;
-    assert!(report(&cluster, MCI).locations.iter().all(|location| location.error.contains("lacks its key")));
+    assert!(
+        report(&cluster, MCI)
+            .locations
+            .iter()
+            .all(|location| location.error.contains("none of the cluster's"))
+    );
     assert_eq!(names(&cluster, "nyc"), []);
 }
 

@@ -344,8 +344,10 @@ async fn new_location_is_filled_from_the_previous_one_before_any_store_reports_i
         Cluster::archiving_with(builder, |options, _| options.archive.sweep_interval = DAY).await;
     let topic = archived_topic(&cluster, "t", &archived_at_once()).await;
     let (old, new) = (cluster.objects().of("nyc"), cluster.objects().of("new"));
-    let marker = format!("{}/marker", cluster.map.cluster);
-    new.insert(&marker, old.get(&marker).unwrap());
+    for name in ["keys/first", "marker"] {
+        let path = format!("{}/{name}", cluster.map.cluster);
+        new.insert(&path, old.get(&path).unwrap());
+    }
     new.set_outage_of(Request::Put, Some(Outage::Unavailable));
     let urls = BTreeMap::from([("nyc".into(), url_of("new"))]);
     cluster.set_map(cluster.map.set_locations(&urls, &[]).unwrap().unwrap()).await;
