@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use trunkline_ports::objects::{ObjectError, ObjectStore, ObjectStores};
 use trunkline_types::DatacenterName;
+use trunkline_types::map::check_location_url;
 
 use self::directory::Directory;
 use self::remote::Remote;
@@ -48,7 +49,8 @@ impl ObjectStores for ArchiveStores {
 /// Parses the location of a datacenter.
 ///
 /// # Errors
-/// Fails like [`Location::parse`], and for a relative directory that is probably a mistyped URL or path.
+/// Fails like [`Location::parse`], for a relative directory that is probably a mistyped URL or path, and for a URL that the cluster
+/// map would reject.
 pub fn check_archive_location(url: &str) -> Result<Location, InvalidLocation> {
     let location = Location::parse(url)?;
     let is_relative = matches!(&location, Location::Directory(path) if path.is_relative());
@@ -57,5 +59,6 @@ pub fn check_archive_location(url: &str) -> Result<Location, InvalidLocation> {
             "a relative directory must have no `:`, `~`, `=` or `?`; a URL starts with s3://, gs:// or az://";
         return Err(InvalidLocation(problem.to_owned()));
     }
+    check_location_url(url).map_err(|rule| InvalidLocation(format!("the URL {rule}")))?;
     Ok(location)
 }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use trunkline_objects::{check_archive_location, files, generate_key};
 use trunkline_types::DatacenterName;
-use trunkline_types::map::check_location_url;
 
 use crate::environment::archive::Archive;
 use crate::startup_error::StartupError;
@@ -29,7 +28,6 @@ pub(super) fn locations(
         let named = flag.split_once('=').filter(|(name, _)| !name.contains([':', '/']));
         let url = named.map_or(flag.as_str(), |(_, url)| url);
         check_archive_location(url).map_err(|error| invalid(&error.to_string()))?;
-        check_location_url(url).map_err(|rule| invalid(&format!("the URL {rule}")))?;
         let earlier = match named {
             _ if url == NONE => {
                 return Err(invalid("none applies to the whole cluster, so it must be the only value"));

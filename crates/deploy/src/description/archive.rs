@@ -5,7 +5,6 @@ use std::path::Component;
 
 use trunkline_objects::{Location, check_archive_location};
 use trunkline_types::DatacenterName;
-use trunkline_types::map::check_location_url;
 
 use super::Problem;
 use super::format::Description;
@@ -54,7 +53,6 @@ impl Description {
 
     fn check_location(&self, url: &str) -> Result<(), String> {
         let location = check_archive_location(url).map_err(|error| error.to_string())?;
-        check_location_url(url).map_err(|rule| format!("the URL {rule}"))?;
         let path = match location {
             Location::Directory(path) => path,
             Location::Bucket(bucket)

@@ -42,6 +42,14 @@ async fn errors(store: &dyn ObjectStore) -> [ObjectError; 4] {
     ]
 }
 
+#[test]
+fn location_must_meet_the_rules_of_the_cluster_map() {
+    let url = "az://container@account.blob.core.windows.net/a";
+    assert!(Location::parse(url).is_ok());
+    let error = check_archive_location(url).unwrap_err().to_string();
+    assert!(error.starts_with("the URL must have no user name"), "{error}");
+}
+
 /// Checks the behavior that every kind of location must have.
 async fn check_contract(store: &dyn ObjectStore) {
     let get = |range| store.get("c/1/a".to_owned(), range);
