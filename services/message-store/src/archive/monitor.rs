@@ -37,7 +37,8 @@ async fn check_markers(context: &ArchiveContext) -> Infallible {
     loop {
         context.until_archiving().await;
         let required = locations.for_writing(&context.rpc.ctx.map());
-        join_all(required.iter().map(|location| marker::verify(locations, location))).await;
+        join_all(required.iter().map(|location| marker::verify_with_configuration(locations, location)))
+            .await;
         sleep_until(next_multiple(INTERVAL)).await;
     }
 }

@@ -140,6 +140,12 @@ impl Location {
         self.record(RequestKind::Marker, error.map(ObjectError::Refused));
     }
 
+    /// Returns the latest argument of [`Self::set_configuration_error`].
+    pub(super) fn configuration_error(&self) -> Option<ObjectError> {
+        let failures = self.failures.locked();
+        failures[RequestKind::Configuration as usize].as_ref().map(|failure| failure.error.clone())
+    }
+
     /// Records why the store could not open the location again, or that it could.
     pub(super) fn set_configuration_error(&self, error: Option<ObjectError>) {
         self.record(RequestKind::Configuration, error);

@@ -73,11 +73,22 @@ struct Findings<'a> {
     records: KeyRecords<'a>,
 }
 
-/// Checks that `location` has this cluster's marker, and that one of the current keys is valid there. Records the changes of the
-/// keys. Makes no request for a minute after a success, unless a read has failed since. A missing marker or key, or a broken
-/// credentials file, becomes the location's [failure](Location::failure).
-pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
+/// Like [`verify`], but first checks the store's configuration, which reads the credentials file.
+pub(crate) async fn verify_with_configuration(
+    locations: &Locations,
+    location: &Location,
+) -> Result<(), MarkerError> {
     locations.check_configuration(location)?;
+    verify(locations, location).await
+}
+
+/// Checks that `location` has this cluster's marker, and that one of the current keys is valid there. Records the changes of the
+/// keys. Makes no request for a minute after a success, unless a read has failed since. A missing marker or key becomes the
+/// location's [failure](Location::failure). Also fails if the latest check of the configuration has failed.
+pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
+    if let Some(error) = location.configuration_error() {
+        return Err(error.into());
+    }
     let cached = location.verified.locked().clone();
     // The key file may have been replaced since.
     let is_valid = |marker: &VerifiedMarker| {

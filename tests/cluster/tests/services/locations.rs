@@ -2,21 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_api::admin_v1::change_cluster_request::Operation;
 use trunkline_api::admin_v1::{AddStores, RemoveDatacenter};
 use trunkline_api::status::is_not_stored;
 use trunkline_api::v1::{AckLevel, CreateTopicRequest, TopicOptions, topic_service};
 use trunkline_ports::Identity;
-use trunkline_ports::objects::ArchivePorts;
+use trunkline_ports::objects::{ArchivePorts, ObjectError, ObjectStore, ObjectStores};
 use trunkline_test_cluster::cluster::{Cluster, desired_cluster, node_reference};
 use trunkline_test_cluster::services::Options;
 use trunkline_test_cluster::{Simulation, World};
 use trunkline_testkit::objects::{MemoryKeys, Outage, Request};
 use trunkline_testkit::{MapBuilder, MemoryObjects, PortHooks, eventually, fixture};
 use trunkline_types::archive::ObjectName;
-use trunkline_types::{ClusterId, ClusterMap, Phase, Role};
+use trunkline_types::{ClusterId, ClusterMap, DatacenterName, Phase, Role};
 
 const LONG: Duration = Duration::from_secs(180);
 const TOPIC: &str = "orders";
@@ -41,6 +43,30 @@ impl PortHooks for OddStore {
     }
 }
 
+/// Counts how often stores open a location. The real adapter reads the credentials file each time.
+#[derive(Clone, Debug, Default)]
+struct OpenCounter(Arc<AtomicU64>);
+
+#[derive(Debug)]
+struct CountedStores {
+    stores: Arc<dyn ObjectStores>,
+    counter: OpenCounter,
+}
+
+impl PortHooks for OpenCounter {
+    fn archive(&self, _identity: &Identity, ports: ArchivePorts) -> ArchivePorts {
+        let stores = CountedStores { stores: ports.stores.clone(), counter: self.clone() };
+        ArchivePorts { stores: Arc::new(stores), ..ports }
+    }
+}
+
+impl ObjectStores for CountedStores {
+    fn open(&self, datacenter: &DatacenterName, url: &str) -> Result<Arc<dyn ObjectStore>, ObjectError> {
+        self.counter.0.fetch_add(1, Ordering::Relaxed);
+        self.stores.open(datacenter, url)
+    }
+}
+
 fn small(builder: MapBuilder, stores: u16) -> MapBuilder {
     builder.nodes(Role::MessageStore, stores).buckets(4).groups(1, 1)
 }
@@ -49,6 +75,11 @@ fn small(builder: MapBuilder, stores: u16) -> MapBuilder {
 async fn start(world: &World, map: &ClusterMap, objects: Option<MemoryObjects>) -> (Cluster, MemoryKeys) {
     let keys = MemoryKeys::new(&world.random, "first");
     let hooks = Arc::new(OddStore { keys: keys.clone(), objects });
+    (start_with_hooks(world, map, hooks).await, keys)
+}
+
+/// Returns a running cluster that has the topic.
+async fn start_with_hooks(world: &World, map: &ClusterMap, hooks: Arc<dyn PortHooks>) -> Cluster {
     let cluster = Cluster::start_with(world, map, hooks, Options::default().with_small_objects()).await;
     cluster.wait_until_ready().await;
     let local_retention_age = Some(prost_types::Duration { seconds: 1, nanos: 0 });
@@ -57,7 +88,7 @@ async fn start(world: &World, map: &ClusterMap, objects: Option<MemoryObjects>) 
         (CreateTopicRequest { topic: TOPIC.to_owned(), options }, cluster.clients_everywhere());
     eventually(LONG, "the topic", async || clients[0].call(topic_service::CREATE_TOPIC, &request).await.ok())
         .await;
-    (cluster, keys)
+    cluster
 }
 
 /// Returns a cluster whose first map has locations, with one archived message.
@@ -225,6 +256,23 @@ fn key_rotation_survives_late_writes_and_other_keys_are_refused() {
         odd_keys.set(&["first"]);
         assert_refused(&cluster, &[], WRONG_KEY).await;
         assert_eq!(sea.get(&path("keys/unrelated")), None);
+    });
+}
+
+#[test]
+fn uploads_do_not_check_the_configuration_again() {
+    Simulation::check(2, async |world| {
+        let map = small(MapBuilder::with_datacenters(&["nyc"]), 1).archive().build();
+        let counter = OpenCounter::default();
+        let cluster = start_with_hooks(&world, &map, Arc::new(counter.clone())).await;
+        push_and_archive(&cluster, "one").await;
+        let (before, started) = (counter.0.load(Ordering::Relaxed), Instant::now());
+        for payload in ["two", "three", "four"] {
+            push_and_archive(&cluster, payload).await;
+        }
+        // The store checks its configuration every 5 s.
+        let checks_max = started.elapsed().as_secs() / 5 + 2;
+        assert!(counter.0.load(Ordering::Relaxed) - before <= checks_max);
     });
 }
 
