@@ -9,7 +9,8 @@ use trunkline_api::admin_v1::{
     StatusResponse, admin_service,
 };
 use trunkline_json::to_json;
-use trunkline_objects::Location;
+use trunkline_objects::{Location, check_archive_location};
+use trunkline_types::archive::ArchiveLocation;
 use trunkline_types::{ByteSize, Role};
 
 use crate::admin::{self, ADMIN_SETTING, call_each, quorum_first};
@@ -41,8 +42,8 @@ pub enum Command {
     #[command(after_help = EXAMPLES)]
     Set {
         /// An s3://, gs:// or az:// URL, or a directory that all stores share. The first command must cover every datacenter. A URL
-        /// without a name is for all datacenters that are not named. A datacenter that has yet to be added needs a confirmation, and
-        /// `NAME=` removes its location
+        /// without a name is for all datacenters that are not named. A new relative directory needs a confirmation. So does a
+        /// datacenter that has yet to be added, and `NAME=` removes its location
         #[arg(value_name = "DATACENTER=URL")]
         location: Vec<String>,
         #[command(flatten)]
@@ -55,10 +56,12 @@ pub enum Command {
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     let Command::Set { location, confirm, connection } = command;
     let (request, network) = (parse(&location)?, context.network_for(&connection.credentials)?);
-    if confirm.is_needed() && !request.urls.is_empty() {
+    if confirm.is_needed() && (!request.urls.is_empty() || is_relative(&request.default_url)) {
         let status = admin::status(context, &connection).await?;
-        if let Some(warning) = unknown_datacenters(&request, &status) {
-            confirm.ask(context, &warning)?;
+        let mut warnings = Vec::from_iter(unknown_datacenters(&request, &status));
+        warnings.extend(new_relative_directories(&request, &status));
+        if !warnings.is_empty() {
+            confirm.ask(context, &warnings.join("\n"))?;
         }
     }
     let addresses = quorum_first(&network, connection.addresses()?).await;
@@ -88,7 +91,7 @@ fn parse(arguments: &[String]) -> Result<SetArchiveLocationsRequest, Failure> {
         }
     }
     for url in request.urls.values().chain([&request.default_url]).filter(|url| !url.is_empty()) {
-        Location::parse(url)
+        check_archive_location(url)
             .map_err(|error| Failure::Usage(format!("{}: {error}", escape(&Location::redact(url)))))?;
     }
     Ok(request)
@@ -117,6 +120,31 @@ fn unknown_datacenters(request: &SetArchiveLocationsRequest, status: &StatusResp
         escape(&Vec::from_iter(unknown).join(" or ")),
         Vec::from_iter(known).join(", ")
     ))
+}
+
+/// Returns a warning if `request` has a relative directory that is not in use. The stores would create it, although it may be a
+/// mistyped URL or path.
+fn new_relative_directories(request: &SetArchiveLocationsRequest, status: &StatusResponse) -> Option<String> {
+    let locations = status.archive.as_ref().map(|archive| archive.locations.as_slice()).unwrap_or_default();
+    let mut directories = BTreeSet::new();
+    for url in request.urls.values().chain([&request.default_url]) {
+        let is_used = locations.iter().any(|location| location.url == url.trim_end_matches('/'));
+        if is_relative(url) && !is_used {
+            directories.insert(url.as_str());
+        }
+    }
+    if directories.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "The stores will create {} relative to their data directories, and archive messages there.\nThe URL of an object store \
+         starts with s3://, gs:// or az://, and the path of a shared directory with a slash.",
+        escape(&Vec::from_iter(directories).join(" and "))
+    ))
+}
+
+fn is_relative(url: &str) -> bool {
+    !url.is_empty() && ArchiveLocation::new(url).is_relative()
 }
 
 fn write_result(response: &SetArchiveLocationsResponse, out: &mut dyn Write) -> io::Result<()> {
@@ -188,8 +216,20 @@ mod tests {
     }
 
     #[test]
+    fn only_relative_directory_that_is_not_in_use_has_a_warning() {
+        let locations = vec![LocationSummary { url: "../archive".to_owned(), ..Default::default() }];
+        let archive = Some(ArchiveSummary { locations, ..Default::default() });
+        let status = StatusResponse { archive, ..Default::default() };
+        let warning = |arguments: &str| new_relative_directories(&parsed(arguments).unwrap(), &status);
+        assert_eq!(warning("../archive/ nyc=s3://a mci=/mnt/a sea=file:///mnt/b lax="), None);
+        assert!(warning("../archiv sea=old-sea").unwrap().contains("create ../archiv and old-sea relative"));
+    }
+
+    #[test]
     fn ambiguous_or_invalid_arguments_are_rejected() {
-        for arguments in ["nyc s3://a", "s3://a s3://b", "nyc=s3://a nyc=s3://b", "s3://a?zone=b"] {
+        for arguments in
+            ["nyc s3://a", "s3://a s3://b", "nyc=s3://a nyc=s3://b", "s3://a?zone=b", "nyc=s3:/a"]
+        {
             assert!(matches!(parsed(arguments), Err(Failure::Usage(_))), "{arguments}");
         }
     }

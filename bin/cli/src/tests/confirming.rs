@@ -85,6 +85,7 @@ async fn losses_are_described_and_need_a_terminal() {
         ("seek t billing --to 1", "receive 30 messages (IDs 11 to 40) again"),
         ("seek t billing --to 1h", "receive 10 messages (IDs 31 to 40) again"),
         ("archive set see=s3://a", "no datacenter see. Its datacenters are: nyc, sea."),
+        ("archive set mnt/archive", "will create mnt/archive relative to their data directories"),
         ("datacenters declare-lost sea", "sea that respond: 1 of 2"),
         ("nodes replace nyc-1 nyc-1", "still responds.\nOther message-store nodes that respond: 1 of 2"),
     ] {

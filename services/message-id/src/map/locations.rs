@@ -88,6 +88,13 @@ fn requested_urls(
         return Err(InvalidField::new("urls", "must have the names of datacenters as keys").into());
     }
     urls.extend(request.urls.iter().map(|(name, url)| (name.as_str().into(), normalized(url))));
+    for (name, url) in &urls {
+        if url.is_empty() && map.any_datacenter(name).is_some() {
+            return Err(MapError::NotAllowed(format!(
+                "datacenter {name} is in the cluster, so its location cannot be removed; pass {name}=URL to set or replace it"
+            )));
+        }
+    }
     Ok(urls)
 }
 
@@ -234,6 +241,13 @@ mod tests {
         assert_eq!(requested_urls(&map, &request("", &[])).unwrap(), expected.into());
         assert!(requested_urls(&MapBuilder::three_datacenters().build(), &request("", &[])).is_err());
         assert!(requested_urls(&map, &request("", &[("s3://key:secret@bucket", "x")])).is_err());
+    }
+
+    #[test]
+    fn only_a_datacenter_outside_the_cluster_can_lose_its_location() {
+        let error = requested_urls(&archiving(), &request("", &[("sea", "")])).unwrap_err().to_string();
+        assert!(error.contains("cannot be removed; pass sea=URL"), "{error}");
+        assert!(requested_urls(&archiving(), &request("", &[("lax", "")])).is_ok());
     }
 
     #[test]

@@ -140,7 +140,7 @@ def test_unusable_locations_are_refused(unset, seaweed):
 
     seaweed.write(cluster.prefixes["sea"], f"{1:016x}/marker", b"of another cluster")
     wait_until(lambda: "uses it; choose another prefix" in cluster.set_locations(check=False).stderr)
-    own_directory = cluster.cli("archive", "set", "./archive", check=False)
+    own_directory = cluster.cli("archive", "set", "./archive", "--yes", check=False)
     assert own_directory.returncode == 1, own_directory.stderr
     assert not [line for line in cluster.json("status") if line["kind"] == "archive"]
 
