@@ -12,9 +12,11 @@ mod creation_locks;
 pub mod delays;
 mod describe;
 mod editor;
+mod quota_counts;
 mod resolver;
 
 pub use client::{Reach, TopicClient};
 pub use creation_locks::CreationLocks;
 pub use editor::TopicEditor;
+pub use quota_counts::QuotaCounts;
 pub use resolver::{LookupError, TopicInfo, TopicResolver};

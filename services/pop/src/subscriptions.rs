@@ -1,6 +1,6 @@
 //! Subscriptions. This file serves GetSubscription and ListSubscriptions.
 //!
-//! - `creation` serves Subscribe, and `quota_counts` limits its listings under a quota.
+//! - `creation` serves Subscribe.
 //! - `administration` serves Seek, UpdateSubscription and DeleteSubscription.
 //! - `consuming` serves Pop, Ack, Nack, Release, ExtendDeadline and the Consume stream.
 //! - `routing` finds or acquires a subscription's dispatcher, and `orphan_scan` acquires those that no client calls.
@@ -17,7 +17,6 @@ pub(crate) mod dead_letters;
 pub(crate) mod lag_scan;
 pub(crate) mod orphan_scan;
 pub(crate) mod principals;
-mod quota_counts;
 pub(crate) mod requested_options;
 pub(crate) mod routing;
 mod severity;

@@ -25,6 +25,7 @@ use trunkline_wire::update_mask::{differing_option, merge_topic, named};
 
 use super::client::{Reach, TopicClient};
 use super::creation_locks::CreationLocks;
+use super::quota_counts::QuotaCounts;
 
 /// The delay before an update or a deletion is repeated after a concurrent change.
 const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
@@ -48,11 +49,12 @@ fn creation_result(answer: Answer<OrderCreateTopicResponse>, was_absent: bool) -
 pub struct TopicEditor {
     client: Arc<TopicClient>,
     creation_locks: CreationLocks,
+    quota_counts: QuotaCounts,
 }
 
 impl TopicEditor {
     pub(super) fn new(client: Arc<TopicClient>) -> Self {
-        Self { client, creation_locks: CreationLocks::default() }
+        Self { client, creation_locks: CreationLocks::default(), quota_counts: QuotaCounts::default() }
     }
 
     /// Creates a topic unless it exists.
@@ -157,7 +159,7 @@ impl TopicEditor {
     /// `name`.
     ///
     /// This server counts and changes one topic of a prefix at a time. Other servers can do so concurrently, so each
-    /// of them can exceed the limit by the partitions of one topic.
+    /// of them can exceed the limit by the partitions of one topic, and by the 1% of [`QuotaCounts`].
     async fn reserve(
         &self,
         limits: &TopicLimits,
@@ -169,9 +171,13 @@ impl TopicEditor {
             let mut locks = Vec::new();
             for (limit, prefix) in limits.counts.iter().cloned() {
                 locks.push(self.creation_locks.lock(&prefix).await);
+                if self.quota_counts.try_add(&prefix, u64::from(partitions), limit, Instant::now()) {
+                    continue;
+                }
                 let groups = (0..self.client.ctx().map().ordering_groups).map(GroupId::ordering);
                 let counts = groups.map(|group| self.count_others(group, &prefix, name, deadline));
                 let others: u64 = try_join_all(counts).await?.into_iter().sum();
+                self.quota_counts.record_listing(&prefix, others, u64::from(partitions), Instant::now());
                 if others + u64::from(partitions) > limit {
                     let topic = name.clone();
                     return Err(Status::from(match partitions {

@@ -1,21 +1,20 @@
 //! The Subscribe call: creates a subscription, or returns the existing one.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::status::{self, reason};
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Code, v1};
-use trunkline_frontend::topics::CreationLocks;
+use trunkline_frontend::topics::{CreationLocks, QuotaCounts};
 use trunkline_position::History;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::DEADLINE_DEFAULT;
-use trunkline_types::{ConsumerName, MessageId, MutexExt as _, TopicId, TopicName};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::{ProgressForm, StoredSubscription};
 
-use super::quota_counts::QuotaCounts;
 use super::requested_options::RequestedOptions;
 use super::routing::DispatchRouter;
 use super::{deleted_topics, list_groups, principals, to_public};
@@ -79,12 +78,17 @@ pub(crate) struct SubscribeHandler {
     shared: Arc<Shared>,
     dispatch: Arc<DispatchRouter>,
     creation_locks: CreationLocks,
-    quota_counts: Mutex<QuotaCounts>,
+    quota_counts: QuotaCounts,
 }
 
 impl SubscribeHandler {
     pub(crate) fn new(shared: Arc<Shared>, dispatch: Arc<DispatchRouter>) -> Self {
-        Self { shared, dispatch, creation_locks: CreationLocks::default(), quota_counts: Mutex::default() }
+        Self {
+            shared,
+            dispatch,
+            creation_locks: CreationLocks::default(),
+            quota_counts: QuotaCounts::default(),
+        }
     }
 
     /// Creates the subscription, or returns the existing one if it has the stated options. Only a creation needs
@@ -323,12 +327,11 @@ impl SubscribeHandler {
         let lock = lock
             .map_err(|_| PopError::Overloaded("too many subscriptions are being created under one quota"))?;
         for (prefix, limit) in quotas {
-            let has_room = self.quota_counts.locked().try_add(prefix, *limit, Instant::now());
-            if has_room {
+            if self.quota_counts.try_add(prefix, 1, *limit, Instant::now()) {
                 continue;
             }
             let existing = self.list_for_quota(prefix, *limit, deadline).await?;
-            self.quota_counts.locked().record_listing(prefix, existing.len() as u64, Instant::now());
+            self.quota_counts.record_listing(prefix, existing.len() as u64, 1, Instant::now());
             let exists =
                 existing.iter().any(|one| one.topic == topic.as_str() && one.consumer == consumer.as_str());
             if existing.len() as u64 >= *limit && !exists {
