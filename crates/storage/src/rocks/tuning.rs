@@ -100,6 +100,11 @@ pub(super) fn family_options(
     memory: &SharedMemory,
 ) -> rocksdb::Options {
     let mut tuned = memtable_options(family.map_or(AccessPattern::Any, |family| family.access));
+    if options.compression == Compression::None {
+        // No ratio is acceptable, so RocksDB creates no compressor. This comes before the setters, whose references the call drops.
+        let uncompressed = "compression_opts={max_compressed_bytes_per_kb=0}";
+        tuned = tuned.get_options_from_string(uncompressed).expect("an option that RocksDB has");
+    }
     let write_buffer = options.write_buffer.as_usize();
     tuned.set_write_buffer_size(write_buffer);
     tuned.set_arena_block_size(ARENA_BLOCK_BYTES.min(write_buffer / 4));
@@ -109,13 +114,9 @@ pub(super) fn family_options(
     tuned.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_FILES);
     tuned.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_FILES);
     tuned.set_level_zero_stop_writes_trigger(L0_SLOWDOWN_FILES / 3 * 4);
-    let compression = match options.compression {
-        Compression::None => DBCompressionType::None,
-        Compression::Lz4 => DBCompressionType::Lz4,
-    };
-    // Level 0 is not compressed, so that RocksDB must rewrite its files. With ascending keys it would otherwise only move them to the
-    // last level, and never drop their tombstones. The last entry applies to all further levels.
-    tuned.set_compression_per_level(&[DBCompressionType::None, compression]);
+    // The levels differ in their compression, so that RocksDB must rewrite the files of level 0. With ascending keys it would otherwise
+    // only move them to the last level, and never drop their tombstones. The last entry applies to all further levels.
+    tuned.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
     if let Some(prefix) = family.map(|family| usize::from(family.prefix)).filter(|prefix| *prefix > 0) {
         tuned.set_prefix_extractor(SliceTransform::create_fixed_prefix(prefix));
     }
@@ -192,19 +193,36 @@ mod tests {
 
     #[test]
     fn tombstones_with_ascending_keys_leave_no_files() {
-        let (directory, options) = (tempfile::tempdir().unwrap(), Options::small());
-        let family = ColumnFamily::new("rows");
-        let (database, _) =
-            open(directory.path(), &[family], &options, &SharedMemory::new(&options)).unwrap();
-        let handle = database.cf_handle(family.name).unwrap();
-        for key in 0..3 * L0_COMPACTION_FILES {
-            database.put_cf(&handle, key.to_be_bytes(), "row").unwrap();
-            database.delete_cf(&handle, key.to_be_bytes()).unwrap();
-            database.flush_cf(&handle).unwrap();
+        for compression in [Compression::None, Compression::Lz4] {
+            let (directory, options) =
+                (tempfile::tempdir().unwrap(), Options { compression, ..Options::small() });
+            let family = ColumnFamily::new("rows");
+            let (database, _) =
+                open(directory.path(), &[family], &options, &SharedMemory::new(&options)).unwrap();
+            let handle = database.cf_handle(family.name).unwrap();
+            for key in 0..3 * L0_COMPACTION_FILES {
+                database.put_cf(&handle, key.to_be_bytes(), "row").unwrap();
+                database.delete_cf(&handle, key.to_be_bytes()).unwrap();
+                database.flush_cf(&handle).unwrap();
+            }
+            database.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+            let files = i32::try_from(database.live_files().unwrap().len()).unwrap();
+            assert!(files < L0_COMPACTION_FILES, "{files} files with {compression:?}");
         }
-        database.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
-        let files = i32::try_from(database.live_files().unwrap().len()).unwrap();
-        assert!(files < L0_COMPACTION_FILES, "{files}");
+    }
+
+    #[test]
+    fn compacted_files_have_the_configured_compression() {
+        for compression in [Compression::None, Compression::Lz4] {
+            let (directory, options) =
+                (tempfile::tempdir().unwrap(), Options { compression, ..Options::small() });
+            let (database, _) = open(directory.path(), &[], &options, &SharedMemory::new(&options)).unwrap();
+            let value = vec![0_u8; 64 << 10];
+            database.put("key", &value).unwrap();
+            database.compact_range(None::<&[u8]>, None::<&[u8]>);
+            let bytes: usize = database.live_files().unwrap().iter().map(|file| file.size).sum();
+            assert_eq!(bytes < value.len(), compression == Compression::Lz4, "{bytes} bytes");
+        }
     }
 
     #[test]
