@@ -348,7 +348,7 @@ async fn resolve_duplicates(
         had_ids = handle.request(|reply| ReadInput::CountSequenced { topic, key, reply }).await?;
         originals = find_originals(storage, topic, key).await?;
     }
-    let Some(Originals { topic, id, count }) = originals else {
+    let Some(OriginalIds { topic, id, count }) = originals else {
         // If a key had an ID and has no row even after all writes, the row was trimmed with its message, or the message was
         // restored. Both are reported as expired, because the ID is unknown.
         if had_ids > 0 {
@@ -374,7 +374,7 @@ async fn resolve_duplicates(
 }
 
 /// Messages that have consecutive deduplication keys and consecutive IDs.
-struct Originals {
+struct OriginalIds {
     /// The topic or the delay log in which the first has the ID `id`.
     topic: TopicId,
     id: MessageId,
@@ -387,7 +387,7 @@ async fn find_originals(
     storage: &dyn Storage,
     topic: TopicId,
     of: ProducerSeq,
-) -> Result<Option<Originals>, StorageError> {
+) -> Result<Option<OriginalIds>, StorageError> {
     for topic in [topic.base(), topic.delay_log()] {
         let from = keys::sequence_key(topic, &ProducerSeq { sequence: 0, ..of });
         let to = keys::sequence_key(topic, &of.plus(1));
@@ -400,7 +400,7 @@ async fn find_originals(
             latest = latest.max((nth < count).then(|| (MessageId(first_id) + nth, count - nth)));
         }
         if let Some((id, count)) = latest {
-            return Ok(Some(Originals { topic, id, count }));
+            return Ok(Some(OriginalIds { topic, id, count }));
         }
     }
     Ok(None)

@@ -21,7 +21,7 @@ use crate::rpc_context::RpcContext;
 const RUNNING_MAX: usize = 8;
 /// A batch is compared in about this many pieces at most, because each decompresses it. No client's retry has more originals.
 const PIECES_MAX: u32 = 32;
-/// The maximum number of cached results. They take about 2 MiB.
+/// The maximum number of cached results of each kind. They take about 2 MiB.
 const RESULTS_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
 
 /// A record's log, and its sequence there.
@@ -50,6 +50,7 @@ pub(crate) struct Comparisons {
     /// Separate from the permits of other disk reads, because replays hold those while they yield to other work.
     permits: Semaphore,
     results: Mutex<LruCache<(Location, Location, u32), Compared>>,
+    archive_results: Mutex<LruCache<(Location, u32), ArchiveComparison>>,
     searches: Searches,
 }
 
@@ -58,6 +59,7 @@ impl Comparisons {
         Self {
             permits: Semaphore::new(RUNNING_MAX),
             results: Mutex::new(LruCache::sparse(RESULTS_MAX)),
+            archive_results: Mutex::new(LruCache::sparse(RESULTS_MAX)),
             searches: Searches::new(),
         }
     }
@@ -97,13 +99,35 @@ impl Comparisons {
         (topic, key): (TopicId, ProducerSeq),
         count: u32,
     ) -> Result<Option<ArchiveComparison>, StoreError> {
-        let Some(old) = self.searches.find(rpc, topic, key).await? else {
-            return Ok(Some(ArchiveComparison::NoOriginal));
+        let cached = || self.archive_results.locked().get(&(duplicate, count)).copied();
+        if let Some(comparison) = cached() {
+            return Ok(Some(comparison));
+        }
+        // The search holds neither a permit nor the batch, because it can wait for an object store.
+        if rpc.archive_index(topic).await?.is_some() {
+            let _permit = self.permits.acquire().await.expect("never closed");
+            if read_batch(&*rpc.storage, duplicate).await?.is_none() {
+                return Ok(None);
+            }
+        }
+        let comparison = match self.searches.find(rpc, topic, key).await? {
+            None => ArchiveComparison::NoOriginal,
+            Some(old) => {
+                let _permit = self.permits.acquire().await.expect("never closed");
+                // Concurrent calls can have waited for the same block.
+                if let Some(comparison) = cached() {
+                    return Ok(Some(comparison));
+                }
+                let Some((new, new_from)) = read_batch(&*rpc.storage, duplicate).await? else {
+                    return Ok(None);
+                };
+                let compared =
+                    compare_records((&new, new_from), (&old.batch, old.offset), count.min(old.count))?;
+                ArchiveComparison::Found(old.first_id, compared)
+            }
         };
-        let _permit = self.permits.acquire().await.expect("never closed");
-        let Some((new, new_from)) = read_batch(&*rpc.storage, duplicate).await? else { return Ok(None) };
-        let compared = compare_records((&new, new_from), (&old.batch, old.offset), count.min(old.count))?;
-        Ok(Some(ArchiveComparison::Found(old.first_id, compared)))
+        self.archive_results.locked().put((duplicate, count), comparison);
+        Ok(Some(comparison))
     }
 }
 

@@ -38,6 +38,11 @@ impl ProducerIndex {
         matching.map(|(&(_, block), _)| block).collect()
     }
 
+    /// Returns whether any block has a record of `producer`.
+    pub(crate) fn contains(&self, producer: ProducerId) -> bool {
+        self.bounds.range((producer, 0)..=(producer, usize::MAX)).next().is_some()
+    }
+
     pub(super) fn entry_count(&self) -> usize {
         self.bounds.len()
     }

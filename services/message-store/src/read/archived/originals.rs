@@ -2,16 +2,18 @@
 //! this searches the footers, from the newest object on. A retry is usually recent, and its search short.
 
 use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::sync::Mutex;
 
 use lru::LruCache;
 use trunkline_types::archive::ArchivedObject;
-use trunkline_types::{IntervalSet, MessageId, MutexExt as _, ProducerSeq, TopicId};
+use trunkline_types::{IntervalSet, MessageId, MutexExt as _, ProducerId, ProducerSeq, TopicId};
 use trunkline_wire::internal::{ArchivedBatch, StoredBatch};
 
 use super::{Objects, batches_from, overlapping, state_of};
 use crate::error::StoreError;
 use crate::mailbox::input::ReadInput;
+use crate::objects::cache::HeldFooter;
 use crate::objects::format::ProducerIndex;
 use crate::rpc_context::RpcContext;
 
@@ -22,7 +24,7 @@ const FOOTERS_AHEAD_MAX: usize = 16;
 
 /// Archived records with consecutive sequence numbers and IDs.
 #[derive(Debug, PartialEq)]
-pub(in crate::read) struct Originals {
+pub(in crate::read) struct OriginalRecords {
     pub(in crate::read) batch: StoredBatch,
     /// The position of the first one in `batch`.
     pub(in crate::read) offset: u32,
@@ -30,10 +32,14 @@ pub(in crate::read) struct Originals {
     pub(in crate::read) count: u32,
 }
 
-/// The progress of a store's recent searches. A search can take longer than a call, and the next call then continues it.
+/// A partition, a producer, and one of its sequence numbers. `None` stands for all of them.
+type Sought = (TopicId, ProducerId, Option<u64>);
+
+/// The progress of a store's recent searches. A search can take longer than a call, and the next call then continues it. The search
+/// for an original that is gone passes all objects, so the producer's further searches skip those that have none of its records.
 pub(in crate::read) struct Searches {
-    /// The IDs of the objects that do not have the record.
-    searched: Mutex<LruCache<(TopicId, ProducerSeq), IntervalSet>>,
+    /// The IDs of the objects that do not have the records.
+    searched: Mutex<LruCache<Sought, IntervalSet>>,
 }
 
 impl Searches {
@@ -50,7 +56,7 @@ impl Searches {
         rpc: &RpcContext,
         topic: TopicId,
         key: ProducerSeq,
-    ) -> Result<Option<Originals>, StoreError> {
+    ) -> Result<Option<OriginalRecords>, StoreError> {
         if !ProducerIndex::covers(&key.producer) {
             return Ok(None);
         }
@@ -61,7 +67,7 @@ impl Searches {
             return Err(StoreError::ArchiveIncomplete);
         }
         let Some(archive) = archive else { return Ok(None) };
-        let searched = self.searched.locked().get(&(topic, key)).cloned().unwrap_or_default();
+        let searched = self.searched(topic, key);
         let mut remaining = Vec::from_iter(overlapping(&archive, ids)?.map(|(object, _)| *object));
         remaining.retain(|object| !searched.contains_range(object.first.0..object.end.0));
         remaining.reverse();
@@ -71,7 +77,17 @@ impl Searches {
             for older in remaining[nth + 1..].iter().take((2 * nth).min(FOOTERS_AHEAD_MAX)) {
                 rpc.object_cache.footer_ahead(topic, older);
             }
-            match objects.find_originals(object, key).await {
+            let search = async {
+                let footer = objects.footer(object).await?;
+                let found = objects.find_originals(&footer, object, key).await?;
+                if found.is_none() {
+                    let sequence =
+                        footer.value.reader.producers().contains(key.producer).then_some(key.sequence);
+                    self.record((topic, key.producer, sequence), object.first.0..object.end.0);
+                }
+                Ok::<_, StoreError>(found)
+            };
+            match search.await {
                 Ok(Some(found)) => return Ok((found.first_id >= archive.state().earliest).then_some(found)),
                 // A lost object must not block the producer. One that was replaced since the lookup only seems lost.
                 Err(StoreError::ArchiveLost(_)) => {
@@ -80,39 +96,51 @@ impl Searches {
                     }
                 }
                 Err(error) => return Err(error),
-                Ok(None) => {
-                    let mut searched = self.searched.locked();
-                    searched
-                        .get_or_insert_mut((topic, key), IntervalSet::new)
-                        .insert(object.first.0..object.end.0);
-                }
+                Ok(None) => {}
             }
         }
         Ok(None)
+    }
+
+    /// Returns the IDs of the objects that are known not to have the record `key`.
+    fn searched(&self, topic: TopicId, key: ProducerSeq) -> IntervalSet {
+        let mut searched = self.searched.locked();
+        let mut ids = searched.get(&(topic, key.producer, None)).cloned().unwrap_or_default();
+        if let Some(without_record) = searched.get(&(topic, key.producer, Some(key.sequence))) {
+            for range in without_record.iter() {
+                ids.insert(range);
+            }
+        }
+        ids
+    }
+
+    /// Records that the object with `ids` does not have the `sought` records.
+    fn record(&self, sought: Sought, ids: Range<u64>) {
+        self.searched.locked().get_or_insert_mut(sought, IntervalSet::new).insert(ids);
     }
 }
 
 impl Objects<'_> {
     async fn find_originals(
         &self,
+        footer: &HeldFooter,
         object: &ArchivedObject,
         key: ProducerSeq,
-    ) -> Result<Option<Originals>, StoreError> {
-        let footer = self.footer(object).await?;
+    ) -> Result<Option<OriginalRecords>, StoreError> {
         for number in footer.value.reader.producers().blocks_of(key) {
-            let block = self.block(&footer, number).await?;
+            let block = self.block(footer, number).await?;
             let batches = batches_from(&block.value, object.first);
             if let Some(found) = batches.iter().rev().find_map(|batch| originals_in(batch, key)) {
                 return Ok(Some(found));
             }
         }
-        self.rpc.object_cache.release_footer(&footer);
+        self.rpc.object_cache.release_footer(footer);
         Ok(None)
     }
 }
 
 /// Returns the messages of `archived` from the deduplication key `key` on. A record that is not selected was itself a duplicate.
-fn originals_in(archived: &ArchivedBatch, key: ProducerSeq) -> Option<Originals> {
+fn originals_in(archived: &ArchivedBatch, key: ProducerSeq) -> Option<OriginalRecords> {
     let selected = archived.batch.as_ref()?;
     let batch = selected.batch.as_ref()?;
     for (run, first) in batch.producer_runs().ok()? {
@@ -124,7 +152,7 @@ fn originals_in(archived: &ArchivedBatch, key: ProducerSeq) -> Option<Originals>
             if range.contains(&offset) {
                 let first_id = range_id + u64::from(offset - range.start);
                 let count = run.end.min(range.end) - offset;
-                return Some(Originals { batch: batch.clone(), offset, first_id, count });
+                return Some(OriginalRecords { batch: batch.clone(), offset, first_id, count });
             }
             range_id += range.len() as u64;
         }
@@ -135,10 +163,19 @@ fn originals_in(archived: &ArchivedBatch, key: ProducerSeq) -> Option<Originals>
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use trunkline_types::ProducerId;
     use trunkline_wire::internal::{ProducerRun, SelectedBatch};
 
     use super::*;
+
+    #[test]
+    fn objects_without_a_producer_are_skipped_for_all_its_sequence_numbers() {
+        let (searches, topic, producer) = (Searches::new(), TopicId(1 << 16), ProducerId::of_kafka(1, 0));
+        searches.record((topic, producer, None), 1..10);
+        searches.record((topic, producer, Some(5)), 10..20);
+        let skipped = |producer, sequence| searches.searched(topic, ProducerSeq { producer, sequence }).len();
+        assert_eq!([skipped(producer, 5), skipped(producer, 6)], [19, 9]);
+        assert_eq!(skipped(ProducerId::of_kafka(2, 0), 5), 0);
+    }
 
     #[test]
     fn originals_are_the_selected_records_of_their_producer() {

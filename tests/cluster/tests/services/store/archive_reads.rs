@@ -520,6 +520,9 @@ async fn retry(cluster: &Cluster, topic: TopicId, key: ProducerSeq, body: &str) 
     };
     let resolve = async || cluster.call(NYC, RESOLVE, &request).await.ok().filter(|found| found.expired);
     let found = eventually(LONG, "the comparison", resolve).await;
+    let hits = cluster.stat(NYC, "archive_cache_hits");
+    assert_eq!(cluster.call(NYC, RESOLVE, &request).await.unwrap(), found);
+    assert_eq!(cluster.stat(NYC, "archive_cache_hits"), hits, "a repeated call reads no block");
     (found.message_id, found.differs)
 }
 
