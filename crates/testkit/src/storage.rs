@@ -85,6 +85,8 @@ struct Disk {
     fails_writes: bool,
     /// Number of calls of `reclaim_space`.
     reclaims: u64,
+    /// The sum of the calls of `charge_replay`.
+    charged_bytes: usize,
     fill: Option<DiskFill>,
     syncs: u64,
     watcher: Option<Watcher>,
@@ -123,6 +125,7 @@ impl MemoryStorage {
             has_room: true,
             fails_writes: false,
             reclaims: 0,
+            charged_bytes: 0,
             fill: None,
             syncs: 0,
             watcher: None,
@@ -182,6 +185,11 @@ impl MemoryStorage {
     /// Returns how often the storage was asked to reclaim the space of deleted payloads.
     pub fn reclaims(&self) -> u64 {
         self.disk.locked().reclaims
+    }
+
+    /// Returns the bytes from elsewhere that were counted toward the limit of replays. This storage has no such limit.
+    pub fn charged_bytes(&self) -> usize {
+        self.disk.locked().charged_bytes
     }
 
     /// Makes the storage crash when `process` stops.
@@ -437,6 +445,10 @@ impl Storage for MemoryStorage {
     fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
         let verified = self.read(|_| ()).map(|()| self.disk.locked().checksums.verify(cursor.as_deref()));
         std::future::ready(verified).boxed()
+    }
+
+    fn charge_replay(&self, bytes: usize) {
+        self.disk.locked().charged_bytes += bytes;
     }
 
     fn has_free_space(&self) -> bool {

@@ -122,9 +122,7 @@ pub fn start(
         let first_rows: Arc<dyn Storage> = Arc::new(workers[0].journal.clone());
         let scrubber = Scrubber::start(&ctx, first_rows, repairers, options.scrub_interval, registry).await?;
         let locations = Locations::new(ctx.clone(), archive);
-        let written_bytes = workers.iter().map(|worker| worker.metrics.written_bytes.clone()).collect();
-        let object_cache =
-            ObjectCache::new(&ctx, locations.clone(), options.archive.cache_bytes, written_bytes, registry);
+        let object_cache = ObjectCache::new(&ctx, locations.clone(), options.archive.cache_bytes, registry);
         let common = Common {
             scrubber: scrubber.clone(),
             copy_limit: CopyLimit::new(&ctx),

@@ -10,15 +10,13 @@ pub(crate) mod read_ahead;
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::task::yield_now;
-use tokio::time::Instant;
-use trunkline_ports::{NodeContext, Pacer};
+use trunkline_ports::NodeContext;
 use trunkline_rpc::Process;
 use trunkline_types::archive::{ArchivedObject, ObjectName};
 use trunkline_types::{ByteSize, MutexExt as _, TopicId};
@@ -40,13 +38,6 @@ const FOOTER_LOAD_FACTOR: u64 = 8;
 const FOOTER_LOAD_BYTES_MIN: u64 = 4 << 10;
 /// An estimate of the memory that the allocations of a decoded batch take.
 const BATCH_HEAP_BYTES: usize = 32;
-/// During congestion, loads may still read this many bytes per second, and this multiple of the bytes that the store writes.
-/// Consumers that have fallen behind could otherwise never catch up.
-const CONGESTED_RATE_MIN: u64 = 4 << 20;
-const CONGESTED_READS_PER_WRITE: u64 = 4;
-/// The maximum window during congestion, so that first reads do not queue behind large ranges.
-const CONGESTED_WINDOW_BYTES: u64 = 1 << 20;
-const PACER_BURST: Duration = Duration::from_millis(100);
 
 /// The decoded footer of an object.
 #[derive(Debug)]
@@ -74,12 +65,6 @@ struct Shared {
     /// Every reader's share of `blocks` is at most this.
     window_bytes_max: u64,
     readers: Mutex<SequentialReaders>,
-    /// Makes the loads of blocks yield to pushes and recent reads.
-    pacer: Pacer,
-    /// The bytes of records that each worker has written.
-    written_bytes: Vec<Counter>,
-    /// Their sum at the last update of the pacer's minimum rate, and its time.
-    last_written: Mutex<(u64, Instant)>,
     metrics: CacheMetrics,
 }
 
@@ -128,12 +113,10 @@ impl CacheMetrics {
 }
 
 impl ObjectCache {
-    /// `written_bytes` counts the bytes of records that each worker writes.
     pub(crate) fn new(
         ctx: &NodeContext,
         locations: Locations,
         capacity: ByteSize,
-        written_bytes: Vec<Counter>,
         registry: &mut Registry,
     ) -> Self {
         let (metrics, footers_bytes) = (CacheMetrics::register(registry), capacity.0 / FOOTERS_DIVISOR);
@@ -144,9 +127,6 @@ impl ObjectCache {
             blocks: Pool::new(capacity.0 - footers_bytes, metrics.used_bytes.clone()),
             window_bytes_max: (capacity.0 - footers_bytes) / 2 / BLOCK_LOAD_FACTOR,
             readers: Mutex::default(),
-            pacer: Pacer::bulk(&ctx.load, CONGESTED_RATE_MIN, PACER_BURST),
-            written_bytes,
-            last_written: Mutex::new((0, Instant::now())),
             metrics,
         }))
     }
@@ -203,7 +183,7 @@ impl ObjectCache {
 
     /// Returns the allowance for a read of `read_bytes` by a reader whose window is `window_bytes`.
     pub(crate) fn allowance(&self, read_bytes: u64, window_bytes: u64) -> Allowance {
-        let limit = if self.0.pacer.is_yielding() { CONGESTED_WINDOW_BYTES } else { self.0.window_bytes_max };
+        let limit = self.0.window_bytes_max;
         Allowance::new(read_bytes.min(limit), window_bytes.min(limit))
     }
 
@@ -243,9 +223,6 @@ impl ObjectCache {
     fn spawn_blocks(&self, mut load: Load<BlockKey, Block>, footer: HeldFooter, numbers: Range<usize>) {
         let shared = self.0.clone();
         self.0.process.spawn_balanced("store-archive-get", async move {
-            let range = footer.value.reader.range_of(numbers.clone());
-            shared.update_rate_min();
-            shared.pacer.admit(range.end - range.start).await;
             load.start().await;
             load.finish(Box::pin(shared.fetch_blocks(&footer.value, numbers)).await);
         });
@@ -296,15 +273,6 @@ impl Shared {
             decode(stored)
         };
         self.locations.read(name, range, counted).await
-    }
-
-    fn update_rate_min(&self) {
-        let mut last = self.last_written.locked();
-        let written: u64 = self.written_bytes.iter().map(Counter::get).sum();
-        if let Some(per_second) = (written - last.0).checked_div(last.1.elapsed().as_secs()) {
-            self.pacer.set_rate_min((per_second * CONGESTED_READS_PER_WRITE).max(CONGESTED_RATE_MIN));
-            *last = (written, Instant::now());
-        }
     }
 }
 

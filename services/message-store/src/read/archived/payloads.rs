@@ -59,7 +59,9 @@ impl Objects<'_> {
             .map_err(|_| StoreError::NotLarge(id))
     }
 
+    /// Every chunk shares the rate of the replays from disk. The read-ahead then follows that rate too.
     async fn chunk_in(&self, object: ArchivedObject, id: MessageId, index: u32) -> Result<Bytes, StoreError> {
+        self.rpc.storage.admit_replay().await?;
         let (cache, footer) = (&self.rpc.object_cache, self.footer(&object).await?);
         let chunks = footer.value.reader.chunks_of(id);
         let number = chunks.clone().nth(index as usize).ok_or(StoreError::ChunkUnreadable(index))?;
@@ -71,6 +73,7 @@ impl Objects<'_> {
         cache.record_use(&footer, number, Priority::Spare);
         let Block::Chunk(chunk) = &block.value else { return Err(StoreError::ChunkUnreadable(index)) };
         cache.count_read(chunk.len() as u64);
+        self.rpc.storage.charge_replay(chunk.len());
         Ok(chunk.clone())
     }
 }

@@ -441,13 +441,21 @@ async fn thousand_replays_progress_within_the_memory_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replay_yields_to_congestion() {
-    let (cluster, topic, _) = with_bulk(16, ByteSize::mib(64)).await;
-    sleep(LONG).await;
-    cluster.congest(NYC);
-    let started = Instant::now();
-    replay(&cluster, topic, 1..1 + 16 * MIB / BULK_BYTES).await;
-    assert!((2 * SECOND..6 * SECOND).contains(&started.elapsed()), "{:?}", started.elapsed());
+async fn replays_and_large_payloads_share_the_limit_of_replays_from_disk() {
+    let (cluster, topic, _) = with_bulk(4, ByteSize::mib(64)).await;
+    let (id, payload) = (cluster.groups.next_id(topic), large::payload(1, 2_000));
+    let mut pusher = cluster.pusher(NYC).await;
+    let _upload = large::push(&cluster, NYC, &mut pusher, topic, &payload, AckLevel::Ordered).await;
+    while !pusher.results(1).await.iter().any(|(_, kind)| matches!(kind, Kind::Ordered(_))) {}
+    archive(&cluster, topic).await;
+    let charged = || cluster.disk(NYC).charged_bytes() as u64;
+
+    let before = charged();
+    replay(&cluster, topic, 1..1 + 2 * MIB / BULK_BYTES).await;
+    assert!(charged() - before >= MIB, "only the first read is free");
+    let before = charged();
+    assert_eq!(large::read(&cluster, NYC, topic, id).await.unwrap(), payload);
+    assert_eq!(charged() - before, payload.len() as u64);
 }
 
 #[tokio::test(start_paused = true)]
