@@ -123,6 +123,9 @@ pub(super) async fn replay(
 /// Takes the turn of a [`replay`] that reads nothing from this disk, and returns the number of bytes that it may read.
 pub(super) async fn admit_replay(shared: Arc<Shared>) -> Result<usize, StorageError> {
     let limiter = &shared.replay_limiter;
+    if !limiter.has_recent_write() {
+        return Ok(usize::MAX);
+    }
     let turn_bytes = limiter.wait_for_turn().await;
     let permit = shared.replays.clone().acquire_owned().await.map_err(|_| closed())?;
     let bytes = turn_bytes.min(limiter.acquire().await);

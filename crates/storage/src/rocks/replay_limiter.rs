@@ -139,7 +139,8 @@ impl ReplayLimiter {
         (rate < self.per_second_max && self.has_recent_write()).then_some(rate)
     }
 
-    fn has_recent_write(&self) -> bool {
+    /// Returns whether the limit applies.
+    pub(super) fn has_recent_write(&self) -> bool {
         self.writes.locked().last_at.is_some_and(|at| at.elapsed() < ACTIVE_AFTER_WRITE)
     }
 }

@@ -60,9 +60,9 @@ impl ObjectCipher {
 
     /// Reverses [`Self::encrypt`]. Returns `None` if the bytes are not exactly that part.
     pub(super) fn decrypt(&self, number: u64, stored: &[u8]) -> Option<Bytes> {
-        let mut content = stored.to_vec();
-        let length = self.key.open_in_place(nonce(number), Aad::empty(), &mut content).ok()?.len();
-        content.truncate(length);
+        let (encrypted, tag) = stored.split_last_chunk::<TAG_BYTES>()?;
+        let mut content = vec![0; encrypted.len()];
+        self.key.open_separate_gather(nonce(number), Aad::empty(), encrypted, tag, &mut content).ok()?;
         Some(content.into())
     }
 

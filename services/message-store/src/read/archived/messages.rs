@@ -38,10 +38,6 @@ pub(in crate::read) fn look_up(topic: &TopicIndex, from: MessageId) -> Vec<Archi
     objects
 }
 
-fn batch_bytes(response: &ReadResponse) -> usize {
-    response.batches.iter().map(SelectedBatch::encoded_len).sum()
-}
-
 impl Objects<'_> {
     /// Fills `response` with messages of the first of `objects`, from its `first_id` on.
     ///
@@ -52,22 +48,21 @@ impl Objects<'_> {
         response: ReadResponse,
         objects: &[ArchivedObject],
     ) -> Result<FoundMessages, StoreError> {
-        let (cache, storage) = (&self.rpc.object_cache, &self.rpc.storage);
-        let is_sequential = cache.readers().window(self.topic, MessageId(response.first_id)).is_some();
-        if !is_sequential {
-            return self.read_admitted(request, response, objects).await;
+        let window_bytes = self.rpc.object_cache.readers().window(self.topic, MessageId(response.first_id));
+        let mut request = *request;
+        if window_bytes.is_some() {
+            request.max_bytes = self.rpc.storage.admit_replay().await?.min(read_limits(&request).1) as u64;
         }
-        let max_bytes = storage.admit_replay().await?.min(read_limits(request).1) as u64;
-        let found = self.read_admitted(&ReadRequest { max_bytes, ..*request }, response, objects).await?;
-        storage.charge_replay(batch_bytes(&found.response));
-        Ok(found)
+        self.read_admitted(&request, response, objects, window_bytes).await
     }
 
+    /// `window_bytes` is `None` unless the read continues an earlier one.
     async fn read_admitted(
         &self,
         request: &ReadRequest,
         response: ReadResponse,
         objects: &[ArchivedObject],
+        window_bytes: Option<u64>,
     ) -> Result<FoundMessages, StoreError> {
         let (object, following) = objects.split_first().ok_or(StoreError::ArchiveIncomplete)?;
         let (cache, footer) = (&self.rpc.object_cache, self.footer(object).await?);
@@ -88,9 +83,17 @@ impl Objects<'_> {
         // The IDs from the end of the batches up to this one are hidden, or have no records.
         let mut skips_below = end;
         if let Some(number) = reader.block_of(from).filter(|_| from < wanted_end) {
-            let block = self.first_block(request, &footer, from, number, following).await?;
+            let (block, unfinished) = match window_bytes {
+                Some(window_bytes) => {
+                    let block =
+                        self.sequential_block(request, &footer, from, number, following, window_bytes);
+                    (block.await?, Priority::Needed)
+                }
+                // Most first reads are the only one of their reader.
+                None => (self.wait(cache.block(&footer, number)?).await?, Priority::Spare),
+            };
             let next_record =
-                self.add_batches(request, &footer, (number, block), from..wanted_end, &mut found);
+                self.add_batches(request, &footer, (number, block), from..wanted_end, unfinished, &mut found);
             if request.uncommitted {
                 skips_below = next_record.min(end);
             }
@@ -105,27 +108,27 @@ impl Objects<'_> {
         if ids.end == object.end {
             cache.release_footer(&footer);
         }
-        let bytes = batch_bytes(&found.response) as u64;
-        cache.count_read(bytes);
-        cache.readers().record_read(self.topic, ids, bytes);
+        let bytes: usize = found.response.batches.iter().map(SelectedBatch::encoded_len).sum();
+        if window_bytes.is_some() {
+            self.rpc.storage.charge_replay(bytes);
+        }
+        cache.count_read(bytes as u64);
+        cache.readers().record_read(self.topic, ids, bytes as u64);
         Ok(found)
     }
 
-    /// Returns the block `number`, at which a read from the ID `from` starts. A first read loads only this block. A sequential one
-    /// also loads the others that it can return, and its window.
-    async fn first_block(
+    /// Returns the block `number`, at which a sequential read from the ID `from` starts. Also loads the others that the read can
+    /// return, and its window.
+    async fn sequential_block(
         &self,
         request: &ReadRequest,
         footer: &HeldFooter,
         from: MessageId,
         number: usize,
         following: &[ArchivedObject],
+        window_bytes: u64,
     ) -> Result<Arc<Cached<Block>>, StoreError> {
         let (cache, reader) = (&self.rpc.object_cache, &footer.value.reader);
-        let window_bytes = cache.readers().window(self.topic, from);
-        let Some(window_bytes) = window_bytes else {
-            return self.wait(cache.block(footer, number)?).await;
-        };
         let (messages, bytes_max) = read_limits(request);
         let (mut last, mut read_bytes) = (number, 0);
         for (later, block) in (number..).zip(&reader.blocks()[number..]).filter(|(_, block)| !block.is_chunk)
@@ -183,17 +186,17 @@ impl Objects<'_> {
     }
 
     /// Adds the consecutive records at the start of `ids`, from the `first` block and from the loaded ones after it. Returns the
-    /// lowest ID that the next record can have.
+    /// lowest ID that the next record can have. A block with further records gets the priority `unfinished`.
     fn add_batches(
         &self,
         request: &ReadRequest,
         footer: &HeldFooter,
         first: (usize, Arc<Cached<Block>>),
         ids: Range<MessageId>,
+        unfinished: Priority,
         found: &mut FoundMessages,
     ) -> MessageId {
         let (cache, (messages, bytes_max)) = (&self.rpc.object_cache, read_limits(request));
-        let is_sequential = cache.readers().window(self.topic, ids.start).is_some();
         let ((mut number, mut block), mut next, mut bytes) = (first, ids.start, 0);
         loop {
             found.blocks.push(block.clone());
@@ -203,12 +206,7 @@ impl Objects<'_> {
                     stored.map_or(0, |stored| stored.encoded_len().max(stored.uncompressed_bytes as usize));
                 let is_full = next - ids.start >= messages || (bytes > bytes_max && next > ids.start);
                 if is_full || next >= ids.end || next.0 < batch.first_id {
-                    // Most first reads are the only one of their reader.
-                    cache.record_use(
-                        footer,
-                        number,
-                        if is_sequential { Priority::Needed } else { Priority::Spare },
-                    );
+                    cache.record_use(footer, number, unfinished);
                     return next.max(MessageId(batch.first_id));
                 }
                 found.response.batches.push(select(batch, next..ids.end));
