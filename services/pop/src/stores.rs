@@ -186,6 +186,8 @@ struct TriedStores {
     /// The first result without messages.
     empty_batch: Option<ReadBatch>,
     corrupt_count: usize,
+    /// The error of the first store that has itself detected the corruption.
+    corruption: Option<String>,
     last_error: Option<Status>,
     /// A local store that is lagging, and the number of messages that it lacks.
     lagging: Option<(NodeId, u64)>,
@@ -209,9 +211,9 @@ enum Form {
 pub(crate) enum ReadError {
     #[error("the topic is deleted")]
     Deleted,
-    /// Holds the packed ID.
+    /// Holds the packed ID, and a store's error, which names the IDs of an archived object.
     #[error("message {} has no intact copy", unpack(*.0))]
-    Corrupt(MessageId),
+    Corrupt(MessageId, Option<String>),
     /// No store served the read. Holds the last error, if there was one.
     #[error("no store could be read")]
     Unreachable(#[source] Option<Status>),
@@ -237,8 +239,8 @@ enum ReadOutcome {
     Lagging(ReadBatch),
     UnknownTopic,
     Deleted,
-    /// The first batch is corrupt.
-    Corrupt,
+    /// The first batch is corrupt. Holds the store's error, unless this server has detected that.
+    Corrupt(Option<String>),
 }
 
 /// Reads from the stores, with failover between replicas.
@@ -357,8 +359,11 @@ impl StoreClient {
                         .ok_or(ReadError::Unreachable(Some(error.into())));
                 }
                 Err(error) if is_archive_loading(&error) => return Err(ReadError::Unreachable(Some(error))),
-                Ok(ReadOutcome::Corrupt) | Err(_) if candidate.is_fallback => {}
-                Ok(ReadOutcome::Corrupt) => tried.corrupt_count += 1,
+                Ok(ReadOutcome::Corrupt(_)) | Err(_) if candidate.is_fallback => {}
+                Ok(ReadOutcome::Corrupt(error)) => {
+                    tried.corrupt_count += 1;
+                    tried.corruption = tried.corruption.take().or(error);
+                }
                 Err(_) if tried.is_overloaded => {}
                 Err(error) => {
                     tried.is_overloaded = candidate.is_local && error.code() == Code::ResourceExhausted;
@@ -378,7 +383,15 @@ impl StoreClient {
         form: Form,
         until: Instant,
     ) -> Result<ReadBatch, ReadError> {
-        let TriedStores { empty_batch, corrupt_count, last_error, is_overloaded, is_deferred, .. } = tried;
+        let TriedStores {
+            empty_batch,
+            corrupt_count,
+            corruption,
+            last_error,
+            is_overloaded,
+            is_deferred,
+            ..
+        } = tried;
         let replica_count = candidates.iter().filter(|candidate| !candidate.is_fallback).count();
         match empty_batch {
             Some(batch) if corrupt_count == 0 => {
@@ -391,7 +404,7 @@ impl StoreClient {
                     .ok_or(ReadError::Unreachable(last_error))
             }
             _ if corrupt_count == replica_count => {
-                Err(ReadError::Corrupt(pack(range.topic.partition(), range.from)))
+                Err(ReadError::Corrupt(pack(range.topic.partition(), range.from), corruption))
             }
             _ => Err(ReadError::Unreachable(last_error)),
         }
@@ -422,7 +435,7 @@ impl StoreClient {
                     pause_after_empty(PAUSE, until).await;
                     return Some(batch);
                 }
-                Ok(ReadOutcome::UnknownTopic | ReadOutcome::Deleted | ReadOutcome::Corrupt) | Err(_) => {}
+                Ok(ReadOutcome::UnknownTopic | ReadOutcome::Deleted | ReadOutcome::Corrupt(_)) | Err(_) => {}
             }
         }
         None
@@ -611,7 +624,9 @@ impl StoreClient {
             );
             let shared = match result {
                 // The store detected that the first batch is corrupt.
-                Err(error) if error.code() == Code::DataLoss => return Ok(ReadOutcome::Corrupt),
+                Err(error) if error.code() == Code::DataLoss => {
+                    return Ok(ReadOutcome::Corrupt(Some(error.message().to_owned())));
+                }
                 Err(error) if is_archive_unreadable(&error) => {
                     self.archive_failures.record(self.topic_of(topic), &error);
                     return Err(error);
@@ -778,7 +793,7 @@ impl StoreClient {
                 self.metrics.corrupt_records.inc();
                 warn!(topic = %range.topic, %id, store = %from.node, "corrupt record, trying another replica");
                 if id == read.first_id {
-                    return ReadOutcome::Corrupt;
+                    return ReadOutcome::Corrupt(None);
                 }
                 break;
             };
@@ -857,7 +872,7 @@ impl From<ReadError> for PopError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Deleted => Self::TopicDeleted,
-            ReadError::Corrupt(id) => Self::Corrupt(id),
+            ReadError::Corrupt(id, _) => Self::Corrupt(id),
             ReadError::Unreachable(Some(status))
                 if status.code() == Code::ResourceExhausted || is_archive_unreadable(&status) =>
             {

@@ -372,7 +372,7 @@ impl StartResolver {
             match timeout_at(deadline, self.stores.read(range)).await {
                 // Treating the message as older would skip it.
                 Ok(Ok(batch)) if batch.is_deferred => {}
-                Ok(Err(ReadError::Corrupt(_))) => return Ok(None),
+                Ok(Err(ReadError::Corrupt(..))) => return Ok(None),
                 Ok(batch) => return Ok(batch?.messages.into_iter().next()),
                 Err(_) => return Err(PopError::StoresUnreadable),
             }

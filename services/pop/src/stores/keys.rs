@@ -176,7 +176,7 @@ impl StoreClient {
                 let message = batch.messages.pop().filter(|message| message.id() == from);
                 message.map(Some).ok_or(PopError::StoresUnreadable)
             }
-            ReadOutcome::Batch(_) | ReadOutcome::Corrupt => {
+            ReadOutcome::Batch(_) | ReadOutcome::Corrupt(_) => {
                 Err(PopError::Corrupt(pack(topic.partition(), from)))
             }
             _ => Err(PopError::StoresUnreadable),

@@ -308,6 +308,7 @@ impl Worker {
             dead_letter_topic,
             dead_letter_error,
             archive_error: self.subscription.context.stores.archive_failure(self.subscription.key.topic),
+            corruption: self.reads.corruption(),
         }
     }
 

@@ -258,7 +258,7 @@ impl Sweeper {
         self.publish(passes);
         let own =
             lacking.keys().filter(|name| is_first || self.damaged.contains_key(*name)).copied().collect();
-        let repaired = self.repair(&location, bucket, own).await?;
+        let repaired = self.repair(&location, bucket, &rows, own).await?;
         let is_filled = has_all_rows && repaired == lacking.len();
         passes.schedule.set_filled(bucket, is_filled);
 
@@ -308,6 +308,7 @@ impl Sweeper {
         &mut self,
         location: &Location,
         bucket: Bucket,
+        rows: &Rows,
         mut names: Vec<ObjectName>,
     ) -> Result<usize, SweepError> {
         let context = self.context.clone();
@@ -330,7 +331,8 @@ impl Sweeper {
                     }
                     Err(SweepError::Read(error @ ReadError::Lost(..))) => {
                         if self.damaged.insert(*name, Damage::Lost) != Some(Damage::Lost) {
-                            tracing::error!(%error, "an archived object cannot be repaired");
+                            let (first_id, last_id) = (rows.get(name).map(|row| row.first.0), name.last.0);
+                            tracing::error!(%error, first_id, last_id, "an archived object cannot be repaired");
                         }
                     }
                     Err(error) => {

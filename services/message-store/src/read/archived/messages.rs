@@ -53,7 +53,14 @@ impl Objects<'_> {
         if window_bytes.is_some() {
             request.max_bytes = self.rpc.storage.admit_replay().await?.min(read_limits(&request).1) as u64;
         }
-        self.read_admitted(&request, response, objects, window_bytes).await
+        let found = self.read_admitted(&request, response, objects, window_bytes).await;
+        found.map_err(|error| match (error, objects.first()) {
+            (StoreError::ArchiveLost(cause), Some(object)) => {
+                let (first, last) = (object.first, object.end.0 - 1);
+                StoreError::ArchiveLost(format!("{cause}; it holds the messages {first} to {last}"))
+            }
+            (error, _) => error,
+        })
     }
 
     /// `window_bytes` is `None` unless the read continues an earlier one.

@@ -94,6 +94,8 @@ pub(crate) struct Wording<'a> {
     pub(crate) dead_letter_error: &'a str,
     /// The error of a recent read of archived messages.
     pub(crate) archive_error: Option<Status>,
+    /// A store's error about the last corrupt message.
+    pub(crate) corruption: Option<&'a str>,
 }
 
 impl Wording<'_> {
@@ -168,15 +170,7 @@ impl Wording<'_> {
                 "Check that the topic exists, and that the owner of the dead-letter policy may push to it and \
                  consume the subscription's topic.",
             ),
-            Stall::ReadsFailing { corrupt_id: Some(corrupt) } => stall(
-                StallReason::ReadsFailing,
-                format!("Message {} has no intact copy on a replica or in the archive.", unpack(*corrupt)),
-                format!(
-                    "Restore a replica or the archived object, or give the message up with `trunkline topics update \
-                     {topic} --declare-lost-below {}`.",
-                    unpack(*corrupt + 1)
-                ),
-            ),
+            Stall::ReadsFailing { corrupt_id: Some(packed) } => self.corrupt(*packed),
             Stall::ReadsFailing { corrupt_id: None } => reads_failing(self.archive_error.as_ref()),
             Stall::CommitsFailing => stall(
                 StallReason::CommitsFailing,
@@ -184,6 +178,21 @@ impl Wording<'_> {
                 "Run `trunkline status`, and check the subscription-position nodes and the links between datacenters.",
             ),
         })
+    }
+
+    fn corrupt(&self, packed: MessageId) -> v1::Stall {
+        let mut cause =
+            format!("Message {} has no intact copy on a replica or in the archive.", unpack(packed));
+        if let Some(error) = self.corruption {
+            cause += &format!(" A store reports: {error}.");
+        }
+        let advice = format!(
+            "Restore a replica or the archived object, or give the message up with `trunkline topics update {} \
+             --declare-lost-below {}`. A higher ID also gives up the unreadable messages below it.",
+            self.topic,
+            unpack(packed + 1)
+        );
+        stall(StallReason::ReadsFailing, cause, advice)
     }
 
     fn poison(&self, diagnosis: &Diagnosis, others: u64, inspect: &str) -> v1::Stall {

@@ -58,6 +58,8 @@ pub(super) struct Reads {
     /// The long poll for new messages.
     long_poll: InFlight<ReadResult>,
     retry: RetryDelay,
+    /// A store's error about the last corrupt message.
+    corruption: Option<String>,
     partition_count: usize,
     /// The subscription's filters. A change needs a new dispatcher.
     filters: PerPartition<Arc<Filters>>,
@@ -79,6 +81,7 @@ impl Reads {
             immediate: InFlight::idle(),
             long_poll: InFlight::idle(),
             retry: RetryDelay::new(),
+            corruption: None,
             partition_count: 0,
             filters: PerPartition::new(filters[0].clone()),
             new_reads: (filters.len() > 1).then(|| Box::new(NewReads::new(of))),
@@ -99,6 +102,11 @@ impl Reads {
 
     pub(super) fn partition_count(&self) -> usize {
         self.partition_count
+    }
+
+    /// Returns a store's error about the last corrupt message.
+    pub(super) fn corruption(&self) -> Option<&str> {
+        self.corruption.as_deref()
     }
 
     /// Adds the next partition, whose new messages start at the ID `from`.
@@ -232,7 +240,12 @@ impl Reads {
             Err(ReadError::Deleted) => Err(TopicDeleted),
             Err(error) => {
                 debug!(topic = %of.key.topic, %error, "read failed, retrying");
-                let corrupt_id = if let ReadError::Corrupt(id) = error { Some(id) } else { None };
+                let corrupt_id = if let ReadError::Corrupt(id, corruption) = error {
+                    self.corruption = corruption;
+                    Some(id)
+                } else {
+                    None
+                };
                 let retry_ms = self.retry.next_ms(&of.context.ctx.process);
                 Ok(vec![Event::ReadFailed { number, retry_ms, corrupt_id }])
             }

@@ -269,6 +269,7 @@ async fn only_a_block_that_is_intact_nowhere_is_lost_and_only_if_declared() {
     assert_eq!(replay(&cluster, topic, 1..22).await, 21);
     let error = cluster.try_read(NYC, topic, 22, SECOND).await.unwrap_err();
     assert!(error.code() == Code::DataLoss && error.message().contains("intact in no location"), "{error:?}");
+    assert!(error.message().ends_with(&format!("messages 1 to {}", names(&cluster)[0].last)), "{error:?}");
 
     cluster.groups.configure(topic, &TopicOptions { declared_lost_below: 29, ..kept_local() });
     for id in 22..29 {
