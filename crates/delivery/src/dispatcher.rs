@@ -637,7 +637,10 @@ impl<M: Payload> Dispatcher<M> {
         if self.contact.is_cut_off {
             self.unsent.reject(None, PopRejection::CutOff, now_ms, &mut self.messages, effects);
         }
-        let need = missing.map_or_else(|| self.prefetch_need(), ReadNeed::Refetch);
+        let need = match missing.map_or_else(|| self.prefetch_need(), ReadNeed::Refetch) {
+            ReadNeed::Nothing => self.recheck_need(now_ms),
+            need => need,
+        };
         effects.extend(self.messages.prefetcher.next_read(now_ms, need, &self.messages.ledger));
 
         let ledger = &mut self.messages.ledger;
@@ -717,6 +720,23 @@ impl<M: Payload> Dispatcher<M> {
         let check_at_ms =
             self.waiting.check_at(prefetcher.reads(), ledger.outstanding().ready().has_failing());
         prefetcher.need(ledger, self.has_waiting() || self.messages.must_read_new(), check_at_ms)
+    }
+
+    /// Returns the read that shows whether a corrupt message has been restored. It is repeated without a Pop while the diagnosis
+    /// can report that message, because the advice to give it up must end by itself.
+    fn recheck_need(&self, now_ms: u64) -> ReadNeed {
+        let MessageState { ledger, prefetcher, .. } = &self.messages;
+        if self.phase >= Phase::Releasing
+            || !diagnosis::may_report_corruption(ledger.outstanding(), &self.waiting, &self.activity, now_ms)
+        {
+            return ReadNeed::Nothing;
+        }
+        match prefetcher.reads().failed_refetch() {
+            Some(id) if ledger.outstanding().contains(id) && !ledger.merge().is_trimmed(id) => {
+                ReadNeed::Refetch(id)
+            }
+            _ => prefetcher.need(ledger, true, None),
+        }
     }
 
     /// Holds back the waiting Pops until `until_ms` or the next event, if the read of this step has skipped messages

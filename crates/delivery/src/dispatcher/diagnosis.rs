@@ -180,6 +180,19 @@ pub(super) fn diagnose<M: Payload>(
     Diagnosis { clients, oldest: merge.packed(id).or(unmerged).unwrap_or_default(), attempts, stall }
 }
 
+/// Returns whether the last read has found a corrupt message, and a connected client requests messages.
+pub(super) fn may_report_corruption(
+    outstanding: &Outstanding,
+    waiting: &WaitingPops,
+    activity: &Activity,
+    now_ms: u64,
+) -> bool {
+    activity.failures().corrupt_id.is_some()
+        && connected_clients(outstanding, waiting, activity, now_ms)
+            .iter()
+            .any(|status| status.pause().is_none())
+}
+
 fn connected_clients(
     outstanding: &Outstanding,
     waiting: &WaitingPops,

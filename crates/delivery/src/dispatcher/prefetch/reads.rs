@@ -92,6 +92,8 @@ pub(crate) struct ReadScheduler {
     check_at_ms: Option<u64>,
     /// The number of the last read that failed on a corrupt message, and that message's ID.
     corrupt: Option<(u64, MessageId)>,
+    /// The first ID of the last failed read, if that was a refetch.
+    failed_refetch: Option<MessageId>,
     /// Whether the last prefetch left further messages at the store.
     has_more: bool,
 }
@@ -118,6 +120,11 @@ impl ReadScheduler {
     /// Returns the ID of a message that a read with a number above `started` found corrupt on every replica.
     pub(crate) fn found_corrupt_since(&self, started: u64) -> Option<MessageId> {
         self.corrupt.filter(|&(number, _)| number > started).map(|(_, id)| id)
+    }
+
+    /// Returns the first ID of the last failed read, if that was a refetch.
+    pub(crate) fn failed_refetch(&self) -> Option<MessageId> {
+        self.failed_refetch
     }
 
     /// Stops prefetching until the next Pop, and ignores the results of the reads in flight.
@@ -212,7 +219,8 @@ impl ReadScheduler {
 
     /// Records that a read has failed, and delays the next one by `retry_ms`.
     pub(super) fn failed(&mut self, now_ms: u64, number: u64, retry_ms: u64, corrupt_id: Option<MessageId>) {
-        if self.finish(number).is_some() {
+        if let Some(read) = self.finish(number) {
+            self.failed_refetch = read.is_refetch.then_some(read.request.from);
             self.corrupt = corrupt_id.map(|id| (number, id));
             self.not_before_ms = now_ms + retry_ms;
         }

@@ -322,6 +322,23 @@ fn reads_fail() {
 }
 
 #[test]
+fn corrupt_message_is_read_again_without_a_pop_while_a_client_is_connected() {
+    for (retry_ms, is_read_again) in [(STALL_AFTER_MS + 1, true), (600_000, false)] {
+        let mut harness = harness(0, |_| {});
+        let pop = harness.start_pop(named("a"), &[], 1, 5_000);
+        let (number, id) = (harness.reads.pop().unwrap().number, MessageId(1));
+        harness.step(Event::ReadFailed { number, retry_ms, corrupt_id: Some(id) });
+        assert!(matches!(harness.outcome(pop), Some(Err(PopRejection::Corrupt(_)))));
+        harness.advance(STALL_AFTER_MS);
+        harness.last = 1;
+        assert_eq!(harness.stall(), Some(Stall::ReadsFailing { corrupt_id: Some(id) }));
+        harness.advance(retry_ms - STALL_AFTER_MS);
+        assert_eq!(harness.read_count > 0, is_read_again);
+        assert!(!matches!(harness.stall(), Some(Stall::ReadsFailing { .. })));
+    }
+}
+
+#[test]
 fn commits_fail() {
     let mut harness = harness(2_000, |_| {});
     let delivered = harness.pop(named("a"), &[], 1_000);
