@@ -1,7 +1,7 @@
 //! Reads the large payload of a message from a store in chunks, and copies it to another store.
 
 use tokio::time::{Instant, timeout};
-use trunkline_api::Status;
+use trunkline_api::{Code, Status};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_frontend::append::Upload;
@@ -9,6 +9,7 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX};
+use trunkline_wire::convert::is_archive_unreadable;
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
     ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
@@ -105,12 +106,14 @@ impl Download {
 
     /// Returns the next verified chunk, or `None` after the last one.
     pub(crate) async fn next(&mut self) -> Result<Option<bytes::Bytes>, PopError> {
+        let mut errors = Vec::new();
         if let Some(source) = self.source.take() {
             if self.next_chunk == source.payload.count() {
                 return Ok(None);
             }
-            if let Some(chunk) = self.read(source).await {
-                return Ok(Some(chunk));
+            match self.read(source).await {
+                Ok(chunk) => return Ok(Some(chunk)),
+                Err(error) => errors.push(error),
             }
         }
         let stores = self.peers.stores(TopicId(self.location.topic_id).bucket());
@@ -118,24 +121,34 @@ impl Download {
             let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
             let opened =
                 PayloadReader::open(self.peers.ctx(), &peer, self.location, self.next_chunk, false).await;
-            if let Ok(source) = opened
-                && let Some(chunk) = self.read(source).await
-            {
-                return Ok(Some(chunk));
+            let read = match opened {
+                Ok(source) => self.read(source).await,
+                Err(error) => Err(error),
+            };
+            match read {
+                Ok(chunk) => return Ok(Some(chunk)),
+                Err(error) => errors.push(error),
             }
         }
-        Err(PopError::StoresUnreadable)
+        Err(download_error(errors))
     }
 
-    async fn read(&mut self, mut source: PayloadReader) -> Option<bytes::Bytes> {
+    async fn read(&mut self, mut source: PayloadReader) -> Result<bytes::Bytes, Status> {
         source.request_chunks(1).await;
-        let chunk = source.chunk().await.ok()?;
+        let chunk = source.chunk().await?;
         if !source.payload.is_valid_chunk(self.next_chunk, &chunk) {
-            return None;
+            return Err(Status::data_loss(format!("chunk {} does not match its checksum", self.next_chunk)));
         }
         (self.source, self.next_chunk) = (Some(source), self.next_chunk + 1);
-        Some(chunk)
+        Ok(chunk)
     }
+}
+
+/// Returns the first of the stores' `errors` that concerns the payload, and not the store.
+fn download_error(errors: Vec<Status>) -> PopError {
+    let cause =
+        errors.into_iter().find(|error| is_archive_unreadable(error) || error.code() == Code::DataLoss);
+    cause.map_or(PopError::StoresUnreadable, PopError::Rpc)
 }
 
 /// Copies the payload of message `from` to store `to`. Reads from the nearest store that can serve it.
@@ -178,4 +191,18 @@ pub(super) async fn copy(
 
 fn store_timed_out() -> Status {
     Status::unavailable("timed out waiting for the store to send the payload")
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_wire::convert::archive_unreadable;
+
+    use super::*;
+
+    #[test]
+    fn error_of_the_archive_outranks_those_of_unreachable_stores() {
+        let errors = vec![store_timed_out(), archive_unreadable("403"), store_timed_out()];
+        assert_eq!(download_error(errors).to_status().message(), "403");
+        assert!(matches!(download_error(vec![store_timed_out()]), PopError::StoresUnreadable));
+    }
 }

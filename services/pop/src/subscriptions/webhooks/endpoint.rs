@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -56,8 +55,8 @@ pub(crate) enum Failure {
     #[error("the connection failed: {0}")]
     Connection(String),
     /// The endpoint is not at fault.
-    #[error("the large payload cannot be read from any store")]
-    Unreadable,
+    #[error("the large payload cannot be read from any store: {0}")]
+    Unreadable(String),
     /// The endpoint is not at fault, because it has had less than half of the timeout.
     #[error("the request timed out while the server waited for a store or for its turn to look up the host")]
     Delayed,
@@ -77,7 +76,7 @@ impl Failure {
         match self {
             Self::Status(status, _) => status.to_string(),
             Self::Timeout(_) | Self::Delayed => "DEADLINE_EXCEEDED".to_owned(),
-            Self::NoAddress | Self::Connection(_) | Self::Unreadable => "UNAVAILABLE".to_owned(),
+            Self::NoAddress | Self::Connection(_) | Self::Unreadable(_) => "UNAVAILABLE".to_owned(),
         }
     }
 
@@ -95,8 +94,8 @@ impl Failure {
 /// The problems of one request that the server has caused, and not the endpoint.
 #[derive(Default)]
 struct ServerFaults {
-    /// Whether the download of a large payload has failed.
-    is_unreadable: AtomicBool,
+    /// The reason why the download of a large payload has failed.
+    download_error: Mutex<Option<String>>,
     /// The total of the finished waits, and the start of the current one.
     waits: Mutex<(Duration, Option<Instant>)>,
 }
@@ -188,11 +187,10 @@ impl Endpoint {
             Err(_) if faults.delay() > limit / 2 => Err(Failure::Delayed),
             Err(_) => Err(Failure::Timeout(limit)),
         };
-        let result = match result {
-            Err(Failure::Connection(_)) if faults.is_unreadable.load(Ordering::Relaxed) => {
-                Err(Failure::Unreadable)
-            }
-            result => result,
+        let download_error = faults.download_error.locked().take();
+        let result = match (result, download_error) {
+            (Err(Failure::Connection(_)), Some(cause)) => Err(Failure::Unreadable(cause)),
+            (result, _) => result,
         };
         self.webhooks.metrics.record_request(&result, started.elapsed());
         result
@@ -317,8 +315,9 @@ impl Endpoint {
         let download = Download::new(self.webhooks.peers.clone(), location);
         let chunks = stream::try_unfold((download, faults), |(mut download, faults)| async move {
             let next = faults.wait_for(download.next()).await;
-            faults.is_unreadable.store(next.is_err(), Ordering::Relaxed);
-            let chunk = next.map_err(|error| io::Error::other(error.to_string()))?;
+            let next = next.map_err(|error| error.to_status().message().to_owned());
+            *faults.download_error.locked() = next.as_ref().err().cloned();
+            let chunk = next.map_err(io::Error::other)?;
             Ok::<_, io::Error>(chunk.map(|chunk| (chunk, (download, faults))))
         });
         chunks.boxed()

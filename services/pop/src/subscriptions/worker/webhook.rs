@@ -396,7 +396,7 @@ impl Sender {
             Ok(()) => AckOp::AckUnconfirmed(vec![token]),
             // A notice has no retry delay, so it waits for its ack deadline.
             Err(_) if matches!(token, Token::ExpiredRange(_)) => return,
-            Err(Failure::Unreadable) => {
+            Err(Failure::Unreadable(_)) => {
                 sleep(RETRY_DELAY).await;
                 AckOp::Release(vec![token])
             }
