@@ -230,9 +230,8 @@ impl From<MapError> for Status {
             MapError::PolicyChanged { .. } => {
                 status::failed_precondition(reason::POLICY_CHANGED, error.to_string())
             }
-            MapError::NotReady(message) => {
-                status::not_stored(&status::unavailable(reason::UNREACHABLE, message))
-            }
+            // With `UNREACHABLE`, the caller would take this for a failed connection, and report a later voter's error instead.
+            MapError::NotReady(message) => status::not_stored(&status::unavailable(reason::REFUSED, message)),
             MapError::Raft(error) => raft_status(&error),
         }
     }
@@ -295,5 +294,18 @@ fn raft_status(error: &ProposeError) -> Status {
         ProposeError::ShuttingDown => {
             status::not_stored(&status::unavailable(reason::DRAINING, error.to_string()))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::retry::{is_retryable_elsewhere, is_unreachable};
+
+    use super::*;
+
+    #[test]
+    fn voter_that_reports_an_unready_node_counts_as_reachable() {
+        let error = Status::from(MapError::NotReady("a location does not respond".to_owned()));
+        assert!(!is_unreachable(&error) && is_retryable_elsewhere(&error) && status::is_not_stored(&error));
     }
 }
