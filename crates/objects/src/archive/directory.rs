@@ -32,6 +32,8 @@ const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_MAX: u64 = 40 << 30;
 /// The size up to which an object, such as a marker, may use the reserve.
 const SMALL_OBJECT_BYTES: u64 = 64 << 10;
+/// An object is fsynced after about this many bytes, so that the commits of a store on the same disk do not queue behind a burst.
+const BYTES_PER_SYNC: usize = 1 << 20;
 
 #[derive(Clone, Debug)]
 pub(super) struct Directory {
@@ -108,7 +110,15 @@ impl Directory {
             ));
         }
         let mut unfinished = NamedTempFile::new_in(&folder)?;
-        parts.iter().try_for_each(|part| unfinished.write_all(part))?;
+        let mut unsynced_bytes = 0;
+        for piece in parts.iter().flat_map(|part| part.chunks(BYTES_PER_SYNC)) {
+            if unsynced_bytes >= BYTES_PER_SYNC {
+                unfinished.as_file().sync_data()?;
+                unsynced_bytes = 0;
+            }
+            unfinished.write_all(piece)?;
+            unsynced_bytes += piece.len();
+        }
         unfinished.as_file().sync_all()?;
         let mut unfinished = unfinished.into_temp_path();
         let rename = || create_parent(file).and_then(|_| fs::rename(&unfinished, file));

@@ -1,6 +1,6 @@
 //! The memory and the rate that all workers of a store share for writing objects.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -26,6 +26,7 @@ pub(crate) struct UploadLimits {
     rate_max: u64,
     /// The bytes that the workers have received since the last [`Self::adapt_rate`].
     received_bytes: AtomicU64,
+    is_disk_short: AtomicBool,
 }
 
 impl UploadLimits {
@@ -39,6 +40,7 @@ impl UploadLimits {
             pacer,
             rate_max: options.upload_rate_limit.0,
             received_bytes: AtomicU64::new(0),
+            is_disk_short: AtomicBool::new(false),
         }
     }
 
@@ -63,6 +65,11 @@ impl UploadLimits {
         self.pacer.is_yielding()
     }
 
+    /// Returns whether the disk was short at the last [`Self::adapt_rate`].
+    pub(super) fn is_disk_short(&self) -> bool {
+        self.is_disk_short.load(Ordering::Relaxed)
+    }
+
     /// Counts the bytes of new messages.
     pub(super) fn add_received(&self, bytes: u64) {
         self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -71,6 +78,7 @@ impl UploadLimits {
     /// Sets the rate that remains during congestion. It is the rate at which the store has received messages in the `elapsed`
     /// time since the last call, so that no backlog grows. While the disk is short, it is the rate limit.
     pub(super) fn adapt_rate(&self, elapsed: Duration, is_disk_short: bool) {
+        self.is_disk_short.store(is_disk_short, Ordering::Relaxed);
         let received = u128::from(self.received_bytes.swap(0, Ordering::Relaxed));
         let per_second = u64::try_from(received * 1_000 / elapsed.as_millis().max(1)).unwrap_or(u64::MAX);
         self.pacer.set_rate_min(if is_disk_short {

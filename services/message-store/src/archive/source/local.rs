@@ -7,11 +7,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
+use trunkline_api::Message as _;
 use trunkline_types::limits::READ_BYTES_MAX;
 use trunkline_types::{IntervalSet, MessageId, TopicId};
 use trunkline_wire::internal::{
-    ArchivedBatch, ChunkedPayload, MessageAddress, ReadRequest, ReadResponse, StoreFindTimeRequest,
-    StoreFindTimeResponse,
+    ArchivedBatch, ChunkedPayload, MessageAddress, ReadRequest, ReadResponse, SelectedBatch,
+    StoreFindTimeRequest, StoreFindTimeResponse,
 };
 
 use super::{Content, Page, without_ids_below};
@@ -20,7 +21,7 @@ use crate::archive::error::UploadError;
 use crate::archive::partitions;
 use crate::disk::rows::PAGE_LIMIT;
 use crate::error::{RepairError, StoreError};
-use crate::mailbox::input::LocalPartition;
+use crate::mailbox::input::{LocalPartition, ReadLookup};
 use crate::objects::format::BLOCK_BYTES;
 use crate::read::times;
 use crate::write::large::serve::open_by_message;
@@ -90,8 +91,24 @@ impl<'a> LocalReader<'a> {
         if self.earliest().await? <= id { Ok(()) } else { Err(UploadError::Overtaken) }
     }
 
+    /// Waits for a turn among the replays, unless the disk is short. Returns the number of bytes that the turn may read.
+    async fn wait_for_turn(&self) -> Result<usize, StoreError> {
+        if self.context.limits.is_disk_short() {
+            return Ok(usize::MAX);
+        }
+        Ok(self.context.rpc.storage.admit_replay().await?)
+    }
+
+    /// Counts the bytes of a turn that the storage has not read as a replay.
+    fn charge_turn(&self, bytes: usize) {
+        if !self.context.limits.is_disk_short() {
+            self.context.rpc.storage.charge_replay(bytes);
+        }
+    }
+
     async fn read_batches(&self, ids: Range<MessageId>) -> Result<ReadResponse, StoreError> {
         let page_bytes = if self.context.limits.is_yielding() { BLOCK_BYTES } else { READ_BYTES_MAX };
+        let (rpc, page_bytes) = (&self.context.rpc, page_bytes.min(self.wait_for_turn().await?));
         let request = ReadRequest {
             topic_id: self.topic.0,
             from: ids.start.0,
@@ -100,7 +117,12 @@ impl<'a> LocalReader<'a> {
             uncommitted: true,
             ..ReadRequest::default()
         };
-        self.context.rpc.read_local(request).await
+        rpc.check_read(&request)?;
+        let lookup = rpc.look_up(request).await?;
+        if let ReadLookup::Ready(cached) = &lookup {
+            self.charge_turn(cached.batches.iter().map(SelectedBatch::encoded_len).sum());
+        }
+        rpc.complete_read(&request, lookup).await
     }
 
     /// Returns the page with the IDs of `response` from `first` on, which can be empty, and the size of its batches.
@@ -171,7 +193,9 @@ impl<'a> LocalReader<'a> {
             open_by_message(rpc, MessageAddress { topic_id: self.topic.0, message_id: id.0 }).await?;
         let mut chunks = Vec::new();
         for index in 0..payload.count() {
+            self.wait_for_turn().await?;
             let chunk = reader.read(rpc, index).await?;
+            self.charge_turn(chunk.len());
             // The reader has checked it against another row, whereas readers of the object will use the record.
             if !payload.is_valid_chunk(index, &chunk) {
                 return Err(StoreError::ChunkUnreadable(index));

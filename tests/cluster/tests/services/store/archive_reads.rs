@@ -442,7 +442,7 @@ async fn thousand_replays_progress_within_the_memory_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replays_and_large_payloads_share_the_limit_of_replays_from_disk() {
+async fn uploads_replays_and_large_payloads_share_the_limit_of_replays_from_disk() {
     let (cluster, topic, _) = with_bulk(4, ByteSize::mib(64)).await;
     let (id, payload) = (cluster.groups.next_id(topic), large::payload(1, 2_000));
     let mut pusher = cluster.pusher(NYC).await;
@@ -450,6 +450,7 @@ async fn replays_and_large_payloads_share_the_limit_of_replays_from_disk() {
     while !pusher.results(1).await.iter().any(|(_, kind)| matches!(kind, Kind::Ordered(_))) {}
     archive(&cluster, topic).await;
     let charged = || cluster.disk(NYC).charged_bytes() as u64;
+    assert!(charged() > MIB, "the uploads have read from the cache of recent records");
 
     let before = charged();
     replay(&cluster, topic, 1..1 + 2 * MIB / BULK_BYTES).await;
