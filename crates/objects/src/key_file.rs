@@ -1,9 +1,7 @@
 //! The operator's keys for archived messages, in the file `archive.key-file`.
-//!
-//! An encrypted object key is a line with the IDs of the operator's keys, followed by an age file. The stores record these IDs in each
-//! location, to recognize a wrong key.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use trunkline_ports::objects::{KeyError, KeyRing, ObjectKey};
@@ -25,8 +23,8 @@ pub struct KeyFile(Option<Reloading<Contents>>);
 #[derive(Debug)]
 struct Contents {
     keys: Keys,
-    /// The hashes of the public keys, in the order of the file, and separated by spaces.
-    ids: String,
+    /// The hashes of the public keys, in the order of the file.
+    ids: Vec<String>,
 }
 
 impl KeyFile {
@@ -42,26 +40,33 @@ impl KeyFile {
     fn file(&self) -> Result<&Reloading<Contents>, KeyError> {
         self.0.as_ref().ok_or_else(|| KeyError(NOT_SET.to_owned()))
     }
+
+    /// Returns what the file has now. If it is broken, the previous keys may exist only in this process, so they must encrypt no
+    /// further object.
+    fn current(&self) -> Result<Arc<Contents>, KeyError> {
+        let file = self.file()?;
+        file.try_reload().map_err(|_| KeyError(UNUSABLE.to_owned()))?;
+        Ok(file.get())
+    }
 }
 
 impl KeyRing for KeyFile {
+    fn ids(&self) -> Result<Vec<String>, KeyError> {
+        Ok(self.current()?.ids.clone())
+    }
+
     fn generate(&self) -> Result<(ObjectKey, Bytes), KeyError> {
-        let (file, key) = (self.file()?, ObjectKey(rand::random()));
-        // The previous keys may now exist only in this process, so they must encrypt no further object.
-        file.try_reload().map_err(|_| KeyError(UNUSABLE.to_owned()))?;
-        let contents = file.get();
-        let mut encrypted = format!("{}\n", contents.ids).into_bytes();
-        encrypted.extend(contents.keys.encrypt(&key.0).expect("`parse` has encrypted to these keys"));
+        let key = ObjectKey(rand::random());
+        let encrypted = self.current()?.keys.encrypt(&key.0).expect("`parse` has encrypted to these keys");
         Ok((key, Bytes::copy_from_slice(&encrypted)))
     }
 
     fn decrypt(&self, encrypted: &[u8]) -> Result<ObjectKey, KeyError> {
         let file = self.file()?;
-        let age_file = encrypted.splitn(2, |&byte| byte == b'\n').nth(1).unwrap_or_default();
-        let decrypted = file.fresh().keys.decrypt(age_file).or_else(|| {
+        let decrypted = file.fresh().keys.decrypt(encrypted).or_else(|| {
             // Another store may already use a key that was added since the last check.
             file.reload();
-            file.get().keys.decrypt(age_file)
+            file.get().keys.decrypt(encrypted)
         });
         let key = decrypted.and_then(|key| key.try_into().ok());
         key.map(ObjectKey).ok_or_else(|| KeyError(NO_KEY_FITS.to_owned()))
@@ -77,7 +82,7 @@ fn parse(file: &File) -> Result<Contents, FileError> {
         let public_keys = Keys::parse(line, &[]).map(|key| key.recipients()).unwrap_or_default();
         ids.extend(public_keys.iter().map(|public_key| format!("{:016x}", hash64(public_key.as_bytes()))));
     }
-    Ok(Contents { keys, ids: ids.join(" ") })
+    Ok(Contents { keys, ids })
 }
 
 #[cfg(test)]
@@ -148,11 +153,8 @@ mod tests {
     }
 
     #[test]
-    fn encrypted_key_starts_with_the_ids_in_the_order_of_the_file() {
-        let ids = |text: &str| {
-            let (_, encrypted) = load(text).0.unwrap().generate().unwrap();
-            String::from_utf8_lossy(&encrypted).lines().next().unwrap().to_owned()
-        };
+    fn ids_have_the_order_of_the_file() {
+        let ids = |text: &str| load(text).0.unwrap().ids().unwrap().join(" ");
         let (one, other) = (generate_key(), generate_key());
         let (id_of_one, id_of_other) = (ids(&one), ids(&other));
         assert!(id_of_one.len() == 16 && id_of_one != id_of_other, "{id_of_one} {id_of_other}");

@@ -73,6 +73,12 @@ pub enum ObjectError {
 
 /// The operator's keys. They can change while the node runs.
 pub trait KeyRing: Debug + Send + Sync {
+    /// Returns an ID for each current key, in the order in which they were added. An ID is not secret, and is a single word.
+    ///
+    /// # Errors
+    /// Fails if the node has no usable key.
+    fn ids(&self) -> Result<Vec<String>, KeyError>;
+
     /// Returns a new random key, and that key encrypted to all current keys of the operator.
     ///
     /// # Errors

@@ -34,24 +34,22 @@ fn tag(name: &str, key: &ObjectKey) -> [u8; 8] {
 }
 
 impl KeyRing for MemoryKeys {
+    fn ids(&self) -> Result<Vec<String>, KeyError> {
+        let names = self.names.locked().clone();
+        if names.is_empty() { Err(KeyError("the node has no key".to_owned())) } else { Ok(names) }
+    }
+
     fn generate(&self) -> Result<(ObjectKey, Bytes), KeyError> {
-        let names = self.names.locked();
-        if names.is_empty() {
-            return Err(KeyError("the node has no key".to_owned()));
-        }
+        let names = self.ids()?;
         let mut key = ObjectKey([0; 32]);
         key.0.chunks_mut(8).for_each(|part| part.copy_from_slice(&self.random.bits().to_be_bytes()));
-        // The names are the IDs of the keys, which stores expect in the first line.
-        let mut encrypted = format!("{}\n", names.join(" ")).into_bytes();
-        encrypted.extend(key.0);
-        encrypted.extend(names.iter().flat_map(|name| tag(name, &key)));
-        Ok((key, encrypted.into()))
+        let encrypted = key.0.into_iter().chain(names.iter().flat_map(|name| tag(name, &key))).collect();
+        Ok((key, encrypted))
     }
 
     fn decrypt(&self, encrypted: &[u8]) -> Result<ObjectKey, KeyError> {
         let no_key = || KeyError("none of the node's keys fits".to_owned());
-        let after_ids = encrypted.splitn(2, |&byte| byte == b'\n').nth(1).ok_or_else(no_key)?;
-        let (key, tags) = after_ids.split_first_chunk().ok_or_else(no_key)?;
+        let (key, tags) = encrypted.split_first_chunk().ok_or_else(no_key)?;
         let key = ObjectKey(*key);
         let fits = |name: &String| tags.chunks(8).any(|found| found == tag(name, &key));
         let has_key = self.names.locked().iter().any(fits);

@@ -5,7 +5,7 @@
 //! | bytes | content |
 //! |---|---|
 //! | any | the encrypted content, with its tag |
-//! | any | the object's key, encrypted by the [`KeyRing`], after a line with the IDs of the operator's keys |
+//! | any | the object's key, encrypted by the [`KeyRing`] |
 //! | 4 + 4 | the sizes of these two, big-endian |
 //! | 4 | [`MAGIC`] |
 

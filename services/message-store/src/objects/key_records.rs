@@ -61,6 +61,10 @@ impl<'a> KeyRecords<'a> {
         Ok(Self { location, cluster, ids, states })
     }
 
+    pub(super) fn into_ids(self) -> Vec<String> {
+        self.ids
+    }
+
     pub(super) fn has_valid_key(&self) -> bool {
         self.states.iter().any(|state| matches!(state, KeyState::Valid { .. }))
     }
@@ -96,15 +100,6 @@ impl<'a> KeyRecords<'a> {
     }
 }
 
-/// Returns the IDs of the operator's keys, in the order of the key file.
-///
-/// `encrypted_key` comes from [`KeyRing::generate`](trunkline_ports::objects::KeyRing::generate). Its first line has the IDs,
-/// separated by spaces.
-pub(super) fn key_ids(encrypted_key: &[u8]) -> Vec<String> {
-    let first_line = encrypted_key.split(|&byte| byte == b'\n').next().unwrap_or_default();
-    split_ids(first_line)
-}
-
 /// Returns the content of a marker or a record: the IDs, separated by spaces, and their hash.
 pub(super) fn encode_ids(ids: &[String]) -> Bytes {
     let mut stored = ids.join(" ").into_bytes();
@@ -116,11 +111,8 @@ pub(super) fn encode_ids(ids: &[String]) -> Bytes {
 /// Reverses [`encode_ids`]. Returns `None` if the bytes are damaged.
 pub(super) fn decode_ids(stored: &[u8]) -> Option<Vec<String>> {
     let (text, hash) = stored.split_last_chunk::<8>()?;
-    (hash64(text).to_be_bytes() == *hash).then(|| split_ids(text))
-}
-
-fn split_ids(text: &[u8]) -> Vec<String> {
-    String::from_utf8_lossy(text).split_whitespace().map(str::to_owned).collect()
+    let is_intact = hash64(text).to_be_bytes() == *hash;
+    is_intact.then(|| String::from_utf8_lossy(text).split_whitespace().map(str::to_owned).collect())
 }
 
 async fn get_if_present(location: &Location, path: String) -> Result<Option<Bytes>, ObjectError> {

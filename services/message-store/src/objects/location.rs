@@ -42,8 +42,7 @@ enum RequestKind {
 /// A successful check of the marker and of this store's keys.
 #[derive(Clone, Debug)]
 pub(super) struct VerifiedMarker {
-    /// An object key that is encrypted to the checked keys. It shows whether the store still has one of them.
-    pub(super) encrypted_key: Bytes,
+    pub(super) key_ids: Vec<String>,
     pub(super) until: Instant,
 }
 

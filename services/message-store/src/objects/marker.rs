@@ -18,13 +18,13 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use thiserror::Error;
 use tokio::time::Instant;
-use trunkline_ports::objects::{KeyError, ObjectError};
+use trunkline_ports::objects::{KeyError, KeyRing, ObjectError};
 use trunkline_types::archive::ObjectName;
 use trunkline_types::{ClusterId, MutexExt as _, NodeId, hash64};
 use trunkline_wire::internal::{CheckLocationRequest, CheckLocationResponse, LocationStep};
 
 use super::encryption::{DecodeError, ObjectCipher};
-use super::key_records::{KeyRecords, decode_ids, encode_ids, key_ids};
+use super::key_records::{KeyRecords, decode_ids, encode_ids};
 use super::location::{Location, VerifiedMarker};
 use super::locations::Locations;
 
@@ -68,8 +68,6 @@ pub(crate) enum MarkerError {
 struct Findings<'a> {
     /// The marker as it is stored.
     marker: Bytes,
-    /// An object key that is encrypted to the keys of `records`.
-    encrypted_key: Bytes,
     records: KeyRecords<'a>,
 }
 
@@ -83,22 +81,18 @@ pub(crate) async fn verify_with_configuration(
 }
 
 /// Checks that `location` has this cluster's marker, and that one of the current keys is valid there. Records the changes of the
-/// keys. Makes no request for a minute after a success, unless a read has failed since. A missing marker or key becomes the
+/// keys. Makes no request for a minute after a success, unless a read has failed or the keys have changed. A missing marker or key becomes the
 /// location's [failure](Location::failure). Also fails if the latest check of the configuration has failed.
 pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
     if let Some(error) = location.configuration_error() {
         return Err(error.into());
     }
-    let cached = location.verified.locked().clone();
-    // The key file may have been replaced since.
-    let is_valid = |marker: &VerifiedMarker| {
-        Instant::now() < marker.until
-            && locations.keys().is_ok_and(|keys| keys.decrypt(&marker.encrypted_key).is_ok())
-    };
-    if !location.fails_reads() && cached.as_ref().is_some_and(is_valid) {
+    let key_ids = locations.keys().and_then(KeyRing::ids).unwrap_or_default();
+    let is_valid = |marker: &VerifiedMarker| Instant::now() < marker.until && marker.key_ids == key_ids;
+    if !location.fails_reads() && location.verified.locked().as_ref().is_some_and(is_valid) {
         return Ok(());
     }
-    let Findings { marker, encrypted_key, records } = read_marker(locations, location).await?;
+    let Findings { marker, records } = read_marker(locations, location).await?;
     let until = Instant::now() + VERIFIED_FOR;
     // The location reports a failed update, and the next check repeats it.
     let is_updated = records.update().await.is_ok();
@@ -106,14 +100,13 @@ pub(crate) async fn verify(locations: &Locations, location: &Location) -> Result
     if is_updated && location.failure().is_some() {
         let _ = location.put(marker_path(locations), vec![marker]).await;
     }
-    *location.verified.locked() = Some(VerifiedMarker { encrypted_key, until });
+    *location.verified.locked() = Some(VerifiedMarker { key_ids: records.into_ids(), until });
     Ok(())
 }
 
 /// Records this store's keys and writes the marker, which allows all stores with one of those keys to use `location`.
 pub(crate) async fn create(locations: &Locations, location: &Location) -> Result<(), MarkerError> {
-    let (_, encrypted_key) = locations.keys()?.generate()?;
-    let ids = key_ids(&encrypted_key);
+    let ids = locations.keys()?.ids()?;
     let marker = encode_ids(&ids);
     let records = KeyRecords::read(location, locations.cluster(), ids).await?;
     records.update().await?;
@@ -173,10 +166,9 @@ async fn read_marker_and_keys<'a>(
 ) -> Result<Findings<'a>, MarkerError> {
     let marker = read(location, marker_path(locations)).await?;
     let ids_of_writer = decode_ids(&marker).ok_or(MarkerError::Missing)?;
-    let (_, encrypted_key) = locations.keys()?.generate()?;
-    let records = KeyRecords::read(location, locations.cluster(), key_ids(&encrypted_key)).await?;
+    let records = KeyRecords::read(location, locations.cluster(), locations.keys()?.ids()?).await?;
     if records.has_valid_key() {
-        return Ok(Findings { marker, encrypted_key, records });
+        return Ok(Findings { marker, records });
     }
     // A write of the marker can arrive after the location was emptied.
     let records_of_writer = KeyRecords::read(location, locations.cluster(), ids_of_writer).await?;

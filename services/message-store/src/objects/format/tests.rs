@@ -16,6 +16,10 @@ const PAYLOAD: &[u8] = b"confidential";
 struct OneKey(u8);
 
 impl KeyRing for OneKey {
+    fn ids(&self) -> Result<Vec<String>, KeyError> {
+        Ok(vec!["one".to_owned()])
+    }
+
     fn generate(&self) -> Result<(ObjectKey, Bytes), KeyError> {
         Ok((ObjectKey([self.0; 32]), vec![self.0].into()))
     }
