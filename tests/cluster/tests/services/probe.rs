@@ -157,7 +157,7 @@ fn documentation_lists_the_detection_times() {
         let names =
             if violated.is_empty() { "none; the verdict is not measured" } else { &violated.join(", ") };
         let row = format!("| {description} | {names} | {seconds} s |");
-        assert!(include_str!("../../../../docs/operations/slo.md").contains(&row), "{row}");
+        assert!(include_str!("../../../guarantees.md").contains(&row), "{row}");
     }
 }
 
