@@ -5,7 +5,7 @@
 //! ([`FlushSchedule`]). Work that is ready together always shares a frame or an fsync.
 //!
 //! The CPU load plays no part while there is enough CPU time, because any that is saved would then be spent on smaller
-//! batches. Without enough, work waits in any case, so the node batches at any rate, with longer ticks.
+//! batches. Without enough, work waits in any case, so a node with little traffic batches too, and *stretches* its ticks.
 //! The policy affects only performance. See `docs/internals/transport-and-batching.md`.
 
 use std::collections::BTreeMap;
@@ -17,12 +17,14 @@ use tokio::time::Instant;
 use trunkline_types::limits::BACKGROUND_LINGER;
 use trunkline_types::{ClusterMap, MutexExt as _, RateMeter};
 
-use crate::load::Load;
+use crate::load::{Load, Resource};
 
 /// Traffic stays dense for this long after its rate has fallen, so that a node does not switch back and forth.
 const DENSE_FOR: Duration = Duration::from_secs(1);
-/// How many times longer all intervals are while the node is short of CPU time.
-const STRETCH: u32 = 2;
+/// The factors of a stretch, each with the average pressure on the CPU from which it applies, in percent.
+const STRETCHES: [(u32, f64); 2] = [(4, 50.0), (2, 30.0)];
+/// A stretched tick gets at most as much work as a normal one at this rate per second. More would save little.
+const STRETCHED_RATE_MAX: f64 = 400.0;
 
 /// Derives the interval between a node's ticks from the round trip to other datacenters. Clones share the state.
 ///
@@ -48,8 +50,7 @@ struct Traffic {
     dense_from: AtomicU32,
     /// The time from the origin until which the traffic is dense.
     dense_until_micros: AtomicU64,
-    /// The time from the origin until which the intervals are stretched.
-    stretched_until_micros: AtomicU64,
+    stretch: AtomicU32,
 }
 
 impl Traffic {
@@ -58,7 +59,7 @@ impl Traffic {
             rate: Mutex::new(RateMeter::new(Instant::now())),
             dense_from: AtomicU32::new(Batching::DEFAULT_DENSE_FROM),
             dense_until_micros: AtomicU64::new(0),
-            stretched_until_micros: AtomicU64::new(0),
+            stretch: AtomicU32::new(1),
         })
     }
 }
@@ -130,25 +131,18 @@ impl Batching {
     pub fn record_traffic(&self, count: usize) {
         let (mut rate, now) = (self.traffic.rate.locked(), Instant::now());
         rate.add(count as f64, now);
-        let until = micros(now.saturating_duration_since(self.origin) + DENSE_FOR);
-        let is_short_of_cpu = self.load.has_been_short_of_cpu();
-        if is_short_of_cpu {
-            self.traffic.stretched_until_micros.fetch_max(until, Ordering::Relaxed);
-        }
-        if is_short_of_cpu
-            || rate.per_second(now) >= f64::from(self.traffic.dense_from.load(Ordering::Relaxed))
-        {
+        let per_second = rate.per_second(now);
+        let stretch = stretch(self.load.average(Resource::Cpu), per_second);
+        self.traffic.stretch.store(stretch, Ordering::Relaxed);
+        if stretch > 1 || per_second >= f64::from(self.traffic.dense_from.load(Ordering::Relaxed)) {
+            let until = micros(now.saturating_duration_since(self.origin) + DENSE_FOR);
             self.traffic.dense_until_micros.fetch_max(until, Ordering::Relaxed);
         }
     }
 
-    /// Returns how many times longer than normal the intervals and lingers are.
+    /// Returns how many times longer than normal the intervals and lingers were when work last arrived.
     pub fn stretch(&self) -> u32 {
-        self.stretch_at(micros(self.origin.elapsed()))
-    }
-
-    fn stretch_at(&self, elapsed_micros: u64) -> u32 {
-        if elapsed_micros < self.traffic.stretched_until_micros.load(Ordering::Relaxed) { STRETCH } else { 1 }
+        self.traffic.stretch.load(Ordering::Relaxed)
     }
 
     /// Returns whether so much work arrives that batching pays off.
@@ -165,16 +159,12 @@ impl Batching {
     /// the node is not batching.
     pub fn interval(&self) -> Duration {
         let round_trip = self.round_trip_micros.load(Ordering::Relaxed);
-        if round_trip < micros(Self::ROUND_TRIP_MIN) {
-            return Duration::ZERO;
-        }
-        let elapsed = micros(self.origin.elapsed());
-        if elapsed >= self.traffic.dense_until_micros.load(Ordering::Relaxed) {
+        if round_trip < micros(Self::ROUND_TRIP_MIN) || !self.has_dense_traffic() {
             return Duration::ZERO;
         }
         let ms = (round_trip / 2).min(micros(self.interval_max)) / 1_000;
         let interval = Duration::from_millis(ms.checked_ilog2().map_or(0, |exponent| 1 << exponent));
-        self.linger_max.min(interval * self.factor) * self.stretch_at(elapsed)
+        self.linger_max.min(interval * self.factor) * self.stretch()
     }
 
     /// Returns whether the node is batching.
@@ -253,6 +243,16 @@ impl GroupSchedules {
     }
 }
 
+/// Returns how many times longer than normal the intervals should be.
+fn stretch(cpu_pressure_percent: f64, work_per_second: f64) -> u32 {
+    for (factor, from_percent) in STRETCHES {
+        if cpu_pressure_percent >= from_percent && work_per_second * f64::from(factor) <= STRETCHED_RATE_MAX {
+            return factor;
+        }
+    }
+    1
+}
+
 /// Returns how many times longer an assignment may wait than other background work. It costs an fsync on every voter.
 fn assignment_scale(map: &ClusterMap) -> u32 {
     if map.voters_per_datacenter > 1 { 2 } else { 1 }
@@ -265,7 +265,6 @@ fn micros(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::Resource;
 
     fn batching(is_dense: bool, round_trip_ms: u64) -> Batching {
         let batching = Batching::default();
@@ -297,20 +296,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lasting_shortage_of_cpu_time_stretches_the_ticks_at_any_rate() {
-        let load = Load::default();
-        let batching = Batching::new(Batching::DEFAULT_INTERVAL_MAX, &load).for_another_node();
-        batching.set_round_trip(Duration::from_millis(70));
-        for (percent, seconds, expected_ms) in
-            [(50, 30, [0, 0]), (0, 30, [0, 0]), (200, 1, [0, 0]), (100, 5, [32, 128]), (0, 5, [0, 0])]
-        {
+    async fn lasting_shortage_of_cpu_time_stretches_the_ticks_of_little_traffic() {
+        for (percent, seconds, per_second, expected_ms) in [
+            (25, 30, 10, [0, 0]),
+            (100, 1, 10, [0, 0]),
+            (40, 30, 10, [32, 128]),
+            (100, 5, 10, [64, 256]),
+            (100, 30, 150, [32, 128]),
+            (100, 30, 700, [16, 64]),
+        ] {
+            let load = Load::default();
+            let batching = Batching::new(Batching::DEFAULT_INTERVAL_MAX, &load).for_another_node();
+            batching.set_round_trip(Duration::from_millis(70));
             load.record(Resource::Cpu, Duration::from_millis(percent), Duration::from_millis(100));
             for _ in 0..10 * seconds {
                 tokio::time::advance(Duration::from_millis(100)).await;
-                batching.record_traffic(1);
+                batching.record_traffic(per_second / 10);
             }
             let intervals = [batching.interval(), batching.slower(16).interval()];
-            assert_eq!(intervals.map(|each| each.as_millis()), expected_ms, "{percent}% for {seconds} s");
+            assert_eq!(intervals.map(|each| each.as_millis()), expected_ms, "{percent}%, {per_second}/s");
         }
     }
 

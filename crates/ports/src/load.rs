@@ -23,8 +23,6 @@ const AVERAGE_OVER: Duration = Duration::from_secs(4);
 /// The pressure from which bulk work yields, in percent. It is below the limit, so that this happens before any push
 /// is rejected.
 const CONGESTED_PERCENT: u32 = 50;
-/// The average pressure on the CPU from which a node gives up latency to save CPU time, in percent.
-const SHORT_OF_CPU_PERCENT: f64 = 60.0;
 /// The average pressure from which a resource is reported as the bottleneck, in percent. Admission control keeps
 /// the pressure of an overloaded resource around 100, and so at times below it.
 const BOTTLENECK_PERCENT: f64 = 70.0;
@@ -188,18 +186,6 @@ impl Load {
     /// Returns whether the node is short of CPU or disk time, so that bulk work must yield.
     pub fn is_congested(&self) -> bool {
         self.pressure_on(Resource::Cpu).then(self.pressure_on(Resource::Disk)).is_congested()
-    }
-
-    /// Returns whether the node has been short of CPU time for the last few seconds.
-    pub fn is_short_of_cpu(&self) -> bool {
-        // The node measures the pressure only while it is queried.
-        self.pressure_on(Resource::Cpu);
-        self.has_been_short_of_cpu()
-    }
-
-    /// Like [`Self::is_short_of_cpu`], but does not start the measurement.
-    pub(crate) fn has_been_short_of_cpu(&self) -> bool {
-        self.average(Resource::Cpu) >= SHORT_OF_CPU_PERCENT
     }
 
     /// Returns the pressure on `resource` over the last few seconds, in percent.

@@ -40,6 +40,7 @@ use trunkline_rpc::trace;
 use trunkline_types::{MessageId, Partition, PartitionCount, TopicName};
 use trunkline_wire::internal::{AckSummary, DispatchProgress, DispatchStatus, StoredSubscription};
 
+use crate::calls::pacing::is_short_of_cpu;
 use crate::calls::{AckCall, AckOp, PopCall, StreamEnd};
 use crate::error::PopError;
 use crate::ownership::Reply;
@@ -421,7 +422,7 @@ impl Worker {
         };
         self.commit_time_ms = self.subscription.commit_time_ms();
         self.dispatcher.set_commit_time(self.commit_time_ms);
-        self.dispatcher.set_ack_grace(if self.subscription.context.ctx.load.is_short_of_cpu() {
+        self.dispatcher.set_ack_grace(if is_short_of_cpu(&self.subscription.context.ctx.load) {
             ACK_GRACE_MS
         } else {
             0

@@ -21,9 +21,9 @@ const STEADY_LOAD_GRACE: Duration = Duration::from_millis(1_500);
 /// A load surges if it exceeds this multiple of the admitted rate by more than a [`BURST`] and this cost.
 const SURGE_FACTOR: f64 = 1.5;
 const SURGE_MIN: f64 = 65_536.0;
-/// The target pressure after a surge, in percent. It leaves room for the swings of the queue. A much shorter queue would
-/// make the batches smaller, and so lower the capacity. Another load has 100.
-const SURGE_TARGET_PERCENT: f64 = 90.0;
+/// The target pressure after a surge, in percent. It leaves room for the swings of the queue. It is above the pressures
+/// at which nodes stretch their ticks and hold polls, because those lose no push. Another load has 100.
+const SURGE_TARGET_PERCENT: f64 = 75.0;
 /// The share by which the limit exceeds the admitted rate without pressure. The pressure arrives up to a few hundred
 /// milliseconds late, so with much more the queue would swing between empty and overfull. It doubles with each
 /// [`IDLE_AFTER`] without congestion.
