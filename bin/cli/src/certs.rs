@@ -155,17 +155,13 @@ impl Location {
             return Ok(Directory::open(dir)?);
         }
         let ca = std::env::var_os("TRUNKLINE_CA").filter(|path| !path.is_empty()).map(PathBuf::from);
-        let candidates = match target {
+        let defaults = match target {
             // The working directory may have the keys of another cluster.
             Target::Profile { ca, .. } => Vec::from_iter(ca.as_deref().and_then(Path::parent)),
-            _ => {
-                let defaults = [Path::new(DEFAULT_DIRECTORY), Path::new("data")];
-                ca.as_deref().and_then(Path::parent).into_iter().chain(defaults).collect()
-            }
+            _ => vec![Path::new(DEFAULT_DIRECTORY), Path::new("data")],
         };
-        let found = candidates
-            .into_iter()
-            .find(|path| Directory::exists(path) || Directory::exists(&path.join("certs")));
+        let mut candidates = ca.as_deref().and_then(Path::parent).into_iter().chain(defaults);
+        let found = candidates.find(|path| Directory::exists(path) || Directory::exists(&path.join("certs")));
         let found = found.context(
             "cannot find the cluster's keys; pass the directory that `trunkline certs init` created as --dir",
         )?;

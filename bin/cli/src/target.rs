@@ -17,7 +17,7 @@ pub enum Target {
     Profile {
         /// The profile's name, or the path of its file.
         name: String,
-        /// The CA file of `TRUNKLINE_CA` if that applies, or else the profile's.
+        /// The profile's CA file.
         ca: Option<PathBuf>,
         /// The flags that replace addresses of the profile, such as `--admin`.
         address_flags: Vec<String>,
@@ -28,7 +28,7 @@ pub enum Target {
         name: String,
         /// The flag or the variable that sets the address.
         setting: String,
-        /// Whether the profile was selected by `TRUNKLINE_PROFILE`, and not by `trunkline profile use`.
+        /// Whether the profile was selected by a flag or a variable, and not by `trunkline profile use`.
         is_explicit: bool,
     },
     /// `--dc` restricts the client calls to one datacenter.

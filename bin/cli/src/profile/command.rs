@@ -23,8 +23,7 @@ const EXAMPLES: &str = "Examples:
   trunkline profile use none                    # back to the local cluster
 
 Flags and environment variables take precedence. If one of them sets an address, the whole profile is ignored, so that
-its credentials do not reach another cluster. The flag --profile reverses that: an address flag gets the profile's credentials,
-and an address variable is ignored, together with the variables for credentials.";
+its credentials do not reach another cluster. To use them at another address, give both --profile and the address as flags.";
 
 /// Save the addresses and credentials of clusters, and switch between them
 #[derive(Debug, Args)]
@@ -273,7 +272,7 @@ impl Profiles<'_> {
         for variable in ADDRESSES.iter().chain(&CREDENTIALS).chain(others) {
             if self.environment.get(variable).is_some() {
                 let effect = match ADDRESSES.contains(variable) {
-                    true => "so commands in this shell use a profile only with --profile",
+                    true => "so commands in this shell ignore every profile",
                     false => "and takes precedence in this shell",
                 };
                 self.out.note(&format!("warning: {variable} is set, {effect}"));

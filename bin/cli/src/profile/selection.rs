@@ -23,7 +23,6 @@ const CA: &str = "TRUNKLINE_CA";
 const TOKEN: &str = "TRUNKLINE_TOKEN";
 const CERT: &str = "TRUNKLINE_CERT";
 const CERT_KEY: &str = "TRUNKLINE_CERT_KEY";
-const KEYS_DIRECTORY: &str = "TRUNKLINE_CERTS";
 pub(super) const ADDRESSES: [&str; 2] = [ENDPOINTS, ADMIN];
 pub(super) const CREDENTIALS: [&str; 4] = [CA, TOKEN, CERT, CERT_KEY];
 
@@ -89,8 +88,6 @@ pub struct Selection {
     target: Target,
     /// The profile's values that the command uses, by the names of their variables.
     values: BTreeMap<&'static str, String>,
-    /// The variables that have no effect, because they belong to another cluster than the profile.
-    ignored: Vec<&'static str>,
 }
 
 impl Selection {
@@ -101,26 +98,25 @@ impl Selection {
 
     /// Returns whether [`Self::apply`] would change nothing.
     pub fn is_empty(&self) -> bool {
-        self.values.is_empty() && self.ignored.is_empty()
+        self.values.is_empty()
     }
 
-    /// Makes the profile's values the defaults of the flags of `root` and its subcommands, and detaches the ignored variables.
+    /// Makes the profile's values the defaults of the flags of `root` and its subcommands.
     pub fn apply(&self, root: Command) -> Command {
         // Clap keeps only static text. A process parses one command line.
         let defaults: Vec<(&str, &'static str)> =
             self.values.iter().map(|(variable, value)| (*variable, &*value.clone().leak())).collect();
-        set_defaults(root, &defaults, &self.ignored)
+        set_defaults(root, &defaults)
     }
 }
 
-fn set_defaults(command: Command, defaults: &[(&str, &'static str)], ignored: &[&str]) -> Command {
+fn set_defaults(command: Command, defaults: &[(&str, &'static str)]) -> Command {
     let set = |arg: Arg| match defaults.iter().find(|(variable, _)| has_variable(&arg, variable)) {
-        // The variable is unset, empty or ignored. Clap would prefer an empty one to the default.
+        // The variable is unset or empty. Clap would prefer an empty one to the default.
         Some((_, value)) => arg.env(None).default_value(*value),
-        None if ignored.iter().any(|variable| has_variable(&arg, variable)) => arg.env(None),
         None => arg,
     };
-    command.mut_args(set).mut_subcommands(|subcommand| set_defaults(subcommand, defaults, ignored))
+    command.mut_args(set).mut_subcommands(|subcommand| set_defaults(subcommand, defaults))
 }
 
 fn has_variable(arg: &Arg, variable: &str) -> bool {
@@ -132,33 +128,19 @@ fn has_variable(arg: &Arg, variable: &str) -> bool {
 /// # Errors
 /// Fails if the command needs the profile, and that is missing or invalid.
 pub fn select(root: &Command, matches: &ArgMatches, environment: &Environment) -> Result<Selection, Failure> {
-    let ignored = ignored_variables(flag(matches), environment);
-    let line = CommandLine::new(root, matches, environment, ignored);
-    let Selection { target, values, ignored } = select_cluster(&line, flag(matches))?;
+    let line = CommandLine::new(root, matches, environment);
+    let Selection { target, values } = select_cluster(&line, flag(matches))?;
     let target = match line.datacenter() {
         Some(name) => Target::Datacenter { name: name.to_owned(), cluster: Box::new(target) },
         None => target,
     };
-    Ok(Selection { target, values, ignored })
-}
-
-/// Returns the variables that `flag`, the value of `--profile`, overrides.
-///
-/// A variable with an address shows that the shell is set up for some cluster. The command must not reach that cluster, and
-/// must not send its credentials to the profile's. Without an address, a variable completes the profile, as with a token in CI.
-fn ignored_variables(flag: Option<&str>, environment: &Environment) -> Vec<&'static str> {
-    let names_profile = flag.is_some_and(|text| matches!(Reference::parse_optional(text), Ok(Some(_))));
-    let has_address = ADDRESSES.into_iter().any(|variable| environment.get(variable).is_some());
-    if !(names_profile && has_address) {
-        return Vec::new();
-    }
-    ADDRESSES.into_iter().chain(CREDENTIALS).chain([KEYS_DIRECTORY]).collect()
+    Ok(Selection { target, values })
 }
 
 /// `flag` is the value of `--profile`.
 fn select_cluster(line: &CommandLine<'_>, flag: Option<&str>) -> Result<Selection, Failure> {
     let environment = line.environment;
-    let without_profile = |target| Ok(Selection { target, ..Selection::default() });
+    let without_profile = |target| Ok(Selection { target, values: BTreeMap::new() });
     let calls_endpoints = line.find(ENDPOINTS).is_some();
     if !calls_endpoints && flag.is_none() {
         return without_profile(Target::Arguments);
@@ -167,7 +149,7 @@ fn select_cluster(line: &CommandLine<'_>, flag: Option<&str>) -> Result<Selectio
     // An address flag next to `--profile` is meant to get the profile's credentials.
     let other_address = ADDRESSES.into_iter().find_map(|variable| match line.given_flag(variable) {
         Some(name) => flag.is_none().then_some(name),
-        None => line.variable(variable).filter(|_| calls_endpoints).map(|_| variable.to_owned()),
+        None => environment.get(variable).filter(|_| calls_endpoints).map(|_| variable.to_owned()),
     });
     match (selected(flag, environment), other_address) {
         (Ok(Some((reference, source))), None) => {
@@ -183,13 +165,13 @@ fn select_cluster(line: &CommandLine<'_>, flag: Option<&str>) -> Result<Selectio
             }
             let target = Target::Profile {
                 name: reference.to_string(),
-                ca: line.variable(CA).map(str::to_owned).or(file.resolved().ca).map(PathBuf::from),
+                ca: file.resolved().ca.map(PathBuf::from),
                 address_flags: ADDRESSES
                     .into_iter()
                     .filter_map(|variable| line.given_flag(variable))
                     .collect(),
             };
-            Ok(Selection { target, values: line.values_from(&file)?, ignored: line.ignored.clone() })
+            Ok(Selection { target, values: line.values_from(&file)? })
         }
         (Ok(Some((reference, source))), Some(setting)) => {
             let is_explicit = source != Source::Default;
@@ -208,28 +190,16 @@ struct CommandLine<'a> {
     command: &'a Command,
     matches: &'a ArgMatches,
     environment: &'a Environment,
-    /// The result of [`ignored_variables`].
-    ignored: Vec<&'static str>,
 }
 
 impl<'a> CommandLine<'a> {
-    fn new(
-        mut command: &'a Command,
-        mut matches: &'a ArgMatches,
-        environment: &'a Environment,
-        ignored: Vec<&'static str>,
-    ) -> Self {
+    fn new(mut command: &'a Command, mut matches: &'a ArgMatches, environment: &'a Environment) -> Self {
         while let Some((name, inner)) = matches.subcommand()
             && let Some(subcommand) = command.find_subcommand(name)
         {
             (command, matches) = (subcommand, inner);
         }
-        Self { command, matches, environment, ignored }
-    }
-
-    /// Returns the value of a variable, unless it is ignored.
-    fn variable(&self, name: &'static str) -> Option<&'a str> {
-        self.environment.get(name).filter(|_| !self.ignored.contains(&name))
+        Self { command, matches, environment }
     }
 
     /// Returns the command's flag that has this variable.
@@ -245,9 +215,9 @@ impl<'a> CommandLine<'a> {
     }
 
     /// Returns whether the command has that flag, and gets a value from it or from the variable.
-    fn sets(&self, variable: &'static str) -> bool {
+    fn sets(&self, variable: &str) -> bool {
         self.given_flag(variable).is_some()
-            || (self.find(variable).is_some() && self.variable(variable).is_some())
+            || (self.find(variable).is_some() && self.environment.get(variable).is_some())
     }
 
     /// Returns the value of `--dc`, if it selects among the endpoints.

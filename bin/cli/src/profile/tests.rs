@@ -134,33 +134,13 @@ fn address_from_elsewhere_gets_nothing_of_the_profile() {
         ("status --admin other:1", "--admin", false),
         ("TRUNKLINE_ENDPOINTS=other:1 status", "TRUNKLINE_ENDPOINTS", false),
         ("TRUNKLINE_ADMIN=other:1 lag", "TRUNKLINE_ADMIN", false),
-        ("TRUNKLINE_PROFILE=prod TRUNKLINE_ENDPOINTS=other:1 lag", "TRUNKLINE_ENDPOINTS", true),
+        ("TRUNKLINE_ENDPOINTS=other:1 lag --profile prod", "TRUNKLINE_ENDPOINTS", true),
         ("TRUNKLINE_PROFILE=prod lag --endpoints other:1", "--endpoints", true),
     ] {
         let target =
             Target::IgnoredProfile { name: "prod".to_owned(), setting: setting.to_owned(), is_explicit };
         assert_eq!(target.warning().is_some(), is_explicit);
         assert_eq!(home.select(line), Ok((target, String::new())), "{line}");
-    }
-}
-
-#[test]
-fn profile_flag_overrides_the_variables_of_another_cluster() {
-    let home = Home::with_profiles();
-    let other = "TRUNKLINE_ENDPOINTS=other:1 TRUNKLINE_CA=other TRUNKLINE_TOKEN=other";
-    let (target, values) = home.select(&format!("{other} lag --profile prod")).unwrap();
-    assert_eq!(values, "fra=fra:7101,ams=ams:7101 ca.pem admin.token tls.crt tls.key");
-    assert_eq!(target, home.select("lag --profile prod").unwrap().0);
-
-    // The profile `test` has no credentials that would replace those of the variables.
-    for (variables, profile, reads_token) in
-        [(other, "test", false), (other, "none", true), ("TRUNKLINE_TOKEN=other", "test", true)]
-    {
-        let (environment, words) = home.split(&format!("{variables} lag --profile {profile}"));
-        let command = select(&root(), &root().get_matches_from(words), &environment).unwrap().apply(root());
-        let lag = command.find_subcommand("lag").unwrap();
-        let token = lag.get_arguments().find(|arg| arg.get_long() == Some("token")).unwrap();
-        assert_eq!(token.get_env().is_some(), reads_token, "{variables}, {profile}");
     }
 }
 
@@ -355,7 +335,7 @@ fn list_show_and_delete_follow_the_selection() {
     assert_eq!([selected("list"), selected("TRUNKLINE_PROFILE=test list")], ["prod", "test"]);
     let shown = home.profile("TRUNKLINE_ADMIN=a:1 show --profile test").unwrap();
     let expected = "# profile test, selected by --profile\n# ~/.config/trunkline/profiles/test.toml\n\
-        endpoints = [\"test:1\"]\nwarning: TRUNKLINE_ADMIN is set, so commands in this shell use a profile only with --profile\n";
+        endpoints = [\"test:1\"]\nwarning: TRUNKLINE_ADMIN is set, so commands in this shell ignore every profile\n";
     assert_eq!(shown, expected);
 
     assert_eq!(home.profile("delete test").unwrap(), "Deleted profile test.\n");

@@ -57,12 +57,6 @@ def test_credentials_reach_another_address_only_with_both_flags(shell, profile, 
     assert shell("acl", "list", "--admin", admin, "--profile", profile).returncode == 0
 
 
-def test_profile_flag_overrides_the_variables_of_another_cluster(shell, profile, shared, tenant):
-    other = {"TRUNKLINE_ENDPOINTS": shared.endpoints["nyc"], "TRUNKLINE_TOKEN": "other"}
-    done = shell("topics", "create", tenant.topic, "--profile", profile, **other)
-    assert done.returncode == 0 and tenant.topics() == ["orders"], done.stderr
-
-
 def test_servers_do_not_read_the_profile(shell):
     for command, error in [("serve push --config missing.toml", "missing.toml"), ("dev --base-port 65535", "port")]:
         done = shell(*command.split(), TRUNKLINE_PROFILE="absent")
