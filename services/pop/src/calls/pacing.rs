@@ -10,8 +10,7 @@
 //! - The principal's polls have used up their budget. Each costs [`POLL_COST`], and each returned message earns 1.
 //!
 //! The held calls of a principal continue in order as the budget allows. Otherwise each continues at its poller's next
-//! [slot](Poller::slot_after). If its deadline is earlier, it continues well before that. But many pollers can overload a
-//! server even with one poll per deadline, so at a higher pressure the call is then rejected.
+//! [slot](Poller::slot_after), or well before its deadline.
 
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 use std::num::NonZeroUsize;
@@ -36,8 +35,6 @@ use crate::metrics::Outcome;
 
 /// The average pressure on the CPU from which polls are slowed down, in percent.
 const PRESSURE_PERCENT: f64 = 50.0;
-/// The average pressure from which a call that cannot wait for its slot is rejected, in percent.
-const REJECTION_PERCENT: f64 = 55.0;
 /// The cost of a poll, in messages. A response with fewer messages and fewer than [`SMALL_BYTES`] is small.
 const POLL_COST: u64 = 10;
 const SMALL_BYTES: u64 = 48 << 10;
@@ -47,7 +44,7 @@ const BURST: Duration = Duration::from_secs(4);
 /// A longer debt is not recorded, so that it does not outlast the calls that have caused it.
 const DEBT_MAX: Duration = Duration::from_secs(2);
 /// The time between two slots of a subscription and of a reader. One Kafka request can consist of several reads.
-const POP_INTERVAL: Duration = Duration::from_secs(30);
+const POP_INTERVAL: Duration = Duration::from_secs(10);
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 /// A call that waits at least this long is a long poll. Its wait is extended to [`LONG_POLL_WAIT`].
 const LONG_POLL_MIN: Duration = Duration::from_millis(100);
@@ -172,7 +169,7 @@ impl PollScheduler {
     /// Returns when a call with `wait` and `deadline` may run. Runs `acknowledge` before it holds or rejects the call.
     ///
     /// # Errors
-    /// `OVERLOADED` if too many calls are held, or if the call cannot wait for its slot.
+    /// `OVERLOADED` if too many calls are held.
     pub(crate) async fn admit<F: Future<Output = ()>>(
         &self,
         poller: impl FnOnce() -> Poller,
@@ -196,11 +193,16 @@ impl PollScheduler {
         let tenant = self.tenants.locked().get_or_insert(poller.principal, Tenant::new).clone();
         let small_at = self.small_at.locked().peek(&poller).copied();
         let slot_at = small_at.map(|at| self.started_at + poller.slot_after(at - self.started_at));
-        if let Some(slot_at) = slot_at.filter(|at| *at > now)
-            && (!tenant.debt().is_zero() || tenant.turn.try_lock().is_err())
-        {
+        let until = slot_at.unwrap_or(now).min(now + wait_max);
+        if until > now && (!tenant.debt().is_zero() || tenant.turn.try_lock().is_err()) {
             acknowledge().await;
-            self.hold(poller, &tenant, slot_at, now + wait_max).await?;
+            let slot = self.held.try_reserve(poller.principal, 1);
+            let outcome = if slot.is_some() { "held" } else { "rejected" };
+            self.outcomes.get_or_create(&Outcome { outcome }).inc();
+            let message =
+                "the server is overloaded by polls that find few messages; poll less often, or set a wait";
+            let _slot = slot.ok_or_else(|| status::overloaded(message, RETRY_DELAY))?;
+            let _ = timeout_at(until, self.wait_for_turn(&tenant)).await;
         }
         let (at, unpaid) = (Instant::now(), if tenant.debt() < DEBT_MAX { 0 } else { POLL_COST });
         tenant.budget.locked().charge(POLL_COST - unpaid, at);
@@ -209,30 +211,6 @@ impl PollScheduler {
             deadline,
             charge: Some(Charge { scheduler: self, poller, tenant, at, unpaid }),
         })
-    }
-
-    /// Waits for the turn or the slot of a call, but only until `latest`.
-    async fn hold(
-        &self,
-        poller: Poller,
-        tenant: &Tenant,
-        slot_at: Instant,
-        latest: Instant,
-    ) -> Result<(), PopError> {
-        let Some(_held) = self.held.try_reserve(poller.principal, 1) else { return Err(self.reject()) };
-        self.outcomes.get_or_create(&Outcome { outcome: "held" }).inc();
-        let has_turn = timeout_at(slot_at.min(latest), self.wait_for_turn(tenant)).await.is_ok();
-        if has_turn || slot_at <= latest || self.load.average(Resource::Cpu) < REJECTION_PERCENT {
-            return Ok(());
-        }
-        Err(self.reject())
-    }
-
-    fn reject(&self) -> PopError {
-        self.outcomes.get_or_create(&Outcome { outcome: "rejected" }).inc();
-        let message =
-            "the server is overloaded by polls that find few messages; poll less often, or set a wait";
-        status::overloaded(message, RETRY_DELAY).into()
     }
 
     async fn wait_for_turn(&self, tenant: &Tenant) {
@@ -303,21 +281,21 @@ mod tests {
         messages: u64,
     ) -> Result<Duration, Option<Duration>> {
         let (poller, began) = (|| Poller { principal, hash, interval: POP_INTERVAL }, Instant::now());
-        let paced = scheduler.admit(poller, None, began + 2 * POP_INTERVAL + SECOND, || ready(())).await;
+        let paced = scheduler.admit(poller, None, began + 10 * SECOND, || ready(())).await;
         paced.map_err(|error| status::retry_after(&error.to_status()))?.finish(messages, poller);
         Ok(began.elapsed())
     }
 
     #[test]
     fn slots_are_spread_evenly_and_repeat_every_interval() {
-        let mut by_second = [0; 46];
-        for topic in 0..3_000 {
+        let mut by_second = [0; 16];
+        for topic in 0..1_000 {
             let poller = Poller::subscription(&Caller::UNRESTRICTED, &format!("topic-{topic}"), "c");
             let slot = poller.slot_after(Duration::ZERO);
             assert_eq!(poller.slot_after(slot + SECOND), slot + POP_INTERVAL);
             by_second[usize::try_from(slot.as_secs()).unwrap()] += 1;
         }
-        assert!(by_second[15..45].iter().all(|count| (60..140).contains(count)), "{by_second:?}");
+        assert!(by_second[5..15].iter().all(|count| (60..140).contains(count)), "{by_second:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -327,23 +305,6 @@ mod tests {
             assert_eq!(poll(&scheduler, principal, 500, messages).await, Ok(Duration::ZERO));
         }
         assert!(poll(&scheduler, 1, 0, 0).await.unwrap() > SECOND);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn call_that_cannot_wait_for_its_slot_is_rejected_only_at_a_high_pressure() {
-        let poller = || Poller { principal: 1, hash: 0, interval: POP_INTERVAL };
-        for (percent, is_rejected) in [(PRESSURE_PERCENT + 1.0, false), (100.0, true)] {
-            let scheduler = overloaded().await;
-            scheduler.load.record(Resource::Cpu, SECOND.mul_f64(percent / 100.0), SECOND);
-            sleep(2 * POP_INTERVAL).await;
-            for hash in 0..100 {
-                poll(&scheduler, 1, hash, 0).await.unwrap();
-            }
-            let call = || scheduler.admit(poller, None, Instant::now() + SECOND, || ready(()));
-            assert_eq!(call().await.is_err(), is_rejected, "{percent}%");
-            sleep(2 * POP_INTERVAL).await;
-            assert!(call().await.is_ok(), "the slot has come");
-        }
     }
 
     #[tokio::test(start_paused = true)]
