@@ -124,7 +124,10 @@ fn error_names_the_file_and_the_line() {
     let path = directory.path().join("cluster.toml");
     fs::write(&path, format!("{SMALL}[config.clients]\ncalls-max = \"a\"")).unwrap();
     let objection = "invalid type: found string \"a\", expected usize for key \"clients.calls-max\"";
-    let error = Deployment::read(&path, |_, _| Err(objection.to_owned())).unwrap_err().to_string();
+    let check = |config: &str, _: &[Role]| {
+        if config.contains("calls-max") { Err(objection.to_owned()) } else { Ok(()) }
+    };
+    let error = Deployment::read(&path, check).unwrap_err().to_string();
     let expected =
         "cluster.toml, line 12: config.clients.calls-max must be a whole number that is not negative";
     assert!(error.ends_with(expected), "{error}");
