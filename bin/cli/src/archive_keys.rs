@@ -23,7 +23,7 @@ pub fn exists(certs: &Path) -> bool {
 /// # Errors
 /// Fails if a copy is invalid or cannot be written, or if the copies differ.
 pub fn create_if_missing(certs: &Path) -> Result<(), IssueError> {
-    let text = read(certs)?.unwrap_or_else(generate_key);
+    let text = read(&copies(certs))?.unwrap_or_else(generate_key);
     copies(certs).iter().filter(|path| !path.exists()).try_for_each(|path| write(path, &text))
 }
 
@@ -46,17 +46,20 @@ pub fn check_replacement(old: &Path, new: &Path) -> Result<(), IssueError> {
     )))
 }
 
-/// Appends a new key, and returns the number of keys. Fails like [`create_if_missing`].
-pub(crate) fn add(certs: &Path) -> Result<usize, IssueError> {
-    let text = read(certs)?.unwrap_or_default() + &generate_key();
+/// Appends a new key. Returns the number of keys, and the files. Fails like [`create_if_missing`].
+pub(crate) fn add(certs: &Path) -> Result<(usize, Vec<PathBuf>), IssueError> {
+    // `trunkline dev` keeps its only copy beside the directory, because it also archives without certificates.
+    let of_dev = certs.with_file_name(FILE);
+    let files = if !exists(certs) && of_dev.exists() { vec![of_dev] } else { copies(certs).to_vec() };
+    let text = read(&files)?.unwrap_or_default() + &generate_key();
     let keys = Keys::parse(text.as_bytes(), &[]).and_then(|keys| keys.encrypt(&[]).map(|_| keys));
     let keys = keys.map_err(|_| {
         IssueError::Invalid(format!(
             "{FILE} has post-quantum keys; append the output of `age-keygen -pq` to it"
         ))
     })?;
-    copies(certs).iter().try_for_each(|path| write(path, &text))?;
-    Ok(keys.recipients().len())
+    files.iter().try_for_each(|path| write(path, &text))?;
+    Ok((keys.recipients().len(), files))
 }
 
 fn copies(certs: &Path) -> [PathBuf; 2] {
@@ -64,10 +67,10 @@ fn copies(certs: &Path) -> [PathBuf; 2] {
 }
 
 /// Returns the text of the copies, or `None` if there is none.
-fn read(certs: &Path) -> Result<Option<String>, IssueError> {
-    let mut found: Option<(PathBuf, String, Vec<String>)> = None;
-    for path in copies(certs) {
-        let Some((text, keys)) = read_copy(&path)? else { continue };
+fn read(copies: &[PathBuf]) -> Result<Option<String>, IssueError> {
+    let mut found: Option<(&Path, String, Vec<String>)> = None;
+    for path in copies {
+        let Some((text, keys)) = read_copy(path)? else { continue };
         if let Some((first, ..)) = found.filter(|(.., first_keys)| *first_keys != keys) {
             return Err(IssueError::Invalid(format!(
                 "{} and {} have different keys, but all stores need the same; make the files equal",
@@ -117,12 +120,21 @@ mod tests {
         assert_eq!(texts(), [first.as_str(); 2]);
 
         fs::write(&copies(certs)[1], first.trim_end().replace('\n', "\r\n")).unwrap();
-        assert_eq!(add(certs).unwrap(), 2);
+        assert_eq!(add(certs).unwrap().0, 2);
         let [one, other] = texts();
         assert!(one.starts_with(&first) && one == other);
 
         fs::write(&copies(certs)[1], &first).unwrap();
         assert!(add(certs).unwrap_err().to_string().contains("have different keys"));
         assert_eq!(texts(), [one, first]);
+    }
+
+    #[test]
+    fn key_is_added_to_the_file_that_trunkline_dev_uses() {
+        let data = tempfile::tempdir().unwrap();
+        let (certs, file) = (data.path().join("certs"), data.path().join(FILE));
+        fs::write(&file, generate_key()).unwrap();
+        assert_eq!(add(&certs).unwrap(), (2, vec![file]));
+        assert!(!exists(&certs));
     }
 }

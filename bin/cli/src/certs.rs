@@ -220,7 +220,8 @@ impl Certs {
             }
             Command::AddArchiveKey => {
                 let directory = self.location.open(context.out.target())?;
-                (directory.path().to_owned(), describe_archive_keys(archive_keys::add(directory.path())?))
+                let (count, files) = archive_keys::add(directory.path())?;
+                (directory.path().to_owned(), describe_archive_keys(count, &files))
             }
             Command::Show => {
                 let contents = Contents::read(&self.location.open(context.out.target())?)?;
@@ -255,13 +256,16 @@ fn describe_init(path: &Path, cluster: &str) -> String {
     )
 }
 
-fn describe_archive_keys(count: usize) -> String {
+fn describe_archive_keys(count: usize, files: &[PathBuf]) -> String {
     let next = match count {
         1 => "Then set archive.key-file on every store.",
-        _ => "Keep the old keys until all objects that exist now have expired.",
+        _ => {
+            "Then run `trunkline archive set`. Keep the old keys until all objects that exist now have expired."
+        }
     };
+    let files = Vec::from_iter(files.iter().map(|file| file.display().to_string())).join(" and ");
     format!(
-        "archive.key in message-store/ and all/ now has {}. Back it up, because archived messages are lost without it.\n\
+        "Added a key to {files}, for a total of {}.\nBack the file up, because archived messages are lost without it.\n\
          Next: {DISTRIBUTE}\n{next}",
         crate::output::count(count as u64, "key")
     )

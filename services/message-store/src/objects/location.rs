@@ -33,7 +33,7 @@ enum RequestKind {
     Get,
     List,
     Delete,
-    /// The check of the marker's content.
+    /// The check of the marker's content and of the store's keys.
     Marker,
     /// The check of the store's own configuration, such as its credentials file.
     Configuration,
@@ -134,7 +134,7 @@ impl Location {
         result
     }
 
-    /// Records why the marker forbids using the location, or that it no longer does.
+    /// Records what is wrong with the marker or with the store's keys. The next check of the marker replaces it.
     pub(super) fn set_marker_error(&self, error: Option<String>) {
         self.record(RequestKind::Marker, error.map(ObjectError::Refused));
     }

@@ -142,7 +142,12 @@ impl Locations {
             let (cause, is_damage) =
                 match location.get(name.path(map.cluster), Some(range.clone())).await.map(&decode) {
                     Ok(Ok(decoded)) => return Ok(decoded),
-                    Ok(Err(DecodeError::Key(error))) => return Err(ReadError::Key(name, error)),
+                    Ok(Err(DecodeError::Key(error))) => {
+                        // The check of the marker cannot notice that an old key was removed too early.
+                        let error = ReadError::Key(name, error);
+                        location.set_marker_error(Some(error.to_string()));
+                        return Err(error);
+                    }
                     Ok(Err(damage)) => (damage.to_string(), true),
                     Err(error) => (error.to_string(), error == ObjectError::Missing),
                 };

@@ -363,6 +363,29 @@ async fn replaced_key_archives_nothing_and_is_reported() {
     assert_eq!(names(&cluster, "nyc"), []);
 }
 
+#[tokio::test(start_paused = true)]
+async fn key_that_is_removed_too_early_is_reported_after_a_read() {
+    let cluster = start(one_store_each()).await;
+    let topic = cluster.groups.create_with("t", &archived_at_once());
+    for (keys, ids) in [(&["first"][..], 0..2), (&["first", "second"][..], 2..4)] {
+        cluster.objects().keys().set(keys);
+        push(&cluster, topic, ids.clone()).await;
+        archived(&cluster, topic, ids.end).await;
+    }
+    cluster.objects().keys().set(&["second"]);
+    let reported = async || {
+        cluster.try_read(NYC, topic, 1, Duration::ZERO).await.err()?;
+        let locations = report(&cluster, NYC).locations;
+        locations.into_iter().find(|location| location.error.contains("cannot be decrypted"))
+    };
+    eventually(LONG, "the report", reported).await;
+
+    cluster.objects().keys().set(&["first", "second"]);
+    let is_healthy = || report(&cluster, NYC).locations.iter().all(|location| location.error.is_empty());
+    until(LONG, "the report to end", is_healthy).await;
+    assert_readable(&cluster, NYC, topic, 0..4).await;
+}
+
 /// Rule 7 of the design.
 #[tokio::test(start_paused = true)]
 async fn objects_count_exactly_the_bytes_of_their_messages_and_failed_uploads_none() {
