@@ -222,7 +222,7 @@ mod tests {
         let status = StatusResponse { archive, ..Default::default() };
         let warning = |arguments: &str| new_relative_directories(&parsed(arguments).unwrap(), &status);
         assert_eq!(warning("../archive/ nyc=s3://a mci=/mnt/a sea=file:///mnt/b lax="), None);
-        assert!(warning("../archiv sea=old-sea").unwrap().contains("create ../archiv and old-sea relative"));
+        assert!(warning("../other sea=old-sea").unwrap().contains("create ../other and old-sea relative"));
     }
 
     #[test]
