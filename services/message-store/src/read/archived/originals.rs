@@ -114,7 +114,7 @@ impl Searches {
         ids
     }
 
-    /// Records that the object with `ids` does not have the `sought` records.
+    /// Makes later searches for `sought` skip the object whose messages have `ids`.
     fn record(&self, sought: Sought, ids: Range<u64>) {
         self.searched.locked().get_or_insert_mut(sought, IntervalSet::new).insert(ids);
     }
